@@ -1,4 +1,6 @@
 //! What a server says when it meets the files or the nodes of a release that it cannot work with.
+//!
+//! A server changes nothing in such a data directory or archive, and never takes it for empty.
 
 /// Describes the releases whose data directories, archives and peer protocol this release refuses.
 pub const REFUSED_RELEASES: &str = "release 4.3 or earlier";

@@ -11,6 +11,7 @@
 //! - While the monitor cannot reach a majority, the last offset stays in effect.
 //! - A node that has never measured its offset uses the local time.
 //!   This clock alone must therefore never decide that stored data is deleted.
+//! - A running node takes its wall-clock time from here. Only gossip and the health probes read the raw clock.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};

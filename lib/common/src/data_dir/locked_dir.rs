@@ -9,6 +9,10 @@
 //! - Its descriptor is never closed. Otherwise a thread that outlives the lock could write to whichever directory gets
 //!   that number next.
 //! - Without `/proc`, as on macOS, I/O uses the resolved path until [`LockedDir::wait_until_displaced`] returns.
+//!
+//! A server writes only to the directory that it has locked, and neither replaces nor deletes a file that is not its
+//! own. The exceptions are the reserved names in `docs/internals/storage.md`, and the directories that a restore
+//! replaces.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};

@@ -7,6 +7,9 @@
 //! a b c    a b d         b lags                 waits: b serves the slot now, but would miss its new epoch
 //! a b c    a c d         d is ready             waits: the slot would depend on d before d has proven itself
 //! ```
+//!
+//! No step of a move takes away a slot's working quorum, and no move begins toward a node that lacks the current
+//! layout.
 
 use std::collections::BTreeSet;
 

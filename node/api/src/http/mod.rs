@@ -6,6 +6,9 @@
 //!
 //! Requests are routed by their raw path. actix would decode it first, but here `a%2Fb`, `a//b` and `a/../b` are three
 //! different keys. Handlers know nothing about replication or storage.
+//!
+//! Our clients repeat the path and the query in `Muster-Path`. Such a request is refused unless both arrive unchanged,
+//! because a proxy that rewrites them could make it change another key.
 
 mod body;
 mod condition;

@@ -12,6 +12,8 @@
 //! [`Tagged`](super::tagged::Tagged) instead.
 //!
 //! Reading is cancel-safe: received bytes stay in the buffer, so `next_frame` may be used in a `select`.
+//!
+//! A frame's length is checked before memory is allocated for it, and a body that does not decode is an error.
 
 use std::io;
 use std::time::Duration;

@@ -9,6 +9,8 @@
 //!
 //! Orchestrators stop the next old node as soon as a new node is ready, so a new node reports ready only once another
 //! node can safely stop.
+//!
+//! No timeout makes a new node ready.
 
 use std::sync::Arc;
 use std::time::Duration;

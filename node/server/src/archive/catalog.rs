@@ -10,6 +10,8 @@
 //! | a newer timeline did not know the older one | two clusters that began at the same time |
 //!
 //! Once a catalog is read, all decisions are pure functions.
+//!
+//! A restore never chooses between the two branches of a fork, and retention deletes neither.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -9,7 +9,8 @@
 //! - Each node publishes the newest version that it supports. The leader raises the version once all nodes support it.
 //! - While any node runs with `--hold-version`, only an operator can raise the version, by finalizing the upgrade.
 //! - Writes that need a version appear in the log only after the command that raises the version.
-//! - From then on, a release without that version refuses to open the data directories.
+//!   Until then, the previous release can read every log entry and file.
+//! - Once the version has risen, a release without that version refuses to open the data directories.
 //!
 //! `CONTRIBUTING.md` explains which changes need a new version.
 

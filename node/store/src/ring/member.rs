@@ -1,4 +1,8 @@
 //! The file `ring/member.json`, which identifies the ring member that the stored records belong to.
+//!
+//! A tombstone is removed only once every node that may have older data has received it. So every member records the
+//! horizon in this file before the leader commits it. Files that are behind the horizon, or whose member was forgotten
+//! after 30 days, may have missed a delete. They are quarantined instead of handed off.
 
 use std::io;
 use std::path::Path;

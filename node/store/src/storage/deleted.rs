@@ -8,6 +8,7 @@
 //! - Reads keep working, because the files with data stay open, up to [a limit](crate::files::pin).
 //! - No small file is rewritten while data is missing, because the data may only have been moved.
 //! - If the files are moved back, the keyspace accepts writes again.
+//! - A node that has noticed deleted files closes them only for a permitted rebuild or a stop signal.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,6 @@
 //! Confirms that a leader is dead: its connection broke, and its host refuses a new connection.
+//!
+//! Only that refusal lets a node end the leader's lease early, and the node ends it only for itself.
 
 use std::time::Duration;
 

@@ -8,6 +8,8 @@
 //! ```
 //!
 //! A handover needs both failed work and a failed link check. Load, large values and slow disks cause only the former.
+//!
+//! Likewise, a link makes a node unready only if it has failed both real work and its check.
 
 use std::time::Duration;
 

@@ -11,6 +11,7 @@
 //!   second old.
 //! - A decision that could break a quorum sends new probes first, because gossip and heartbeats take a while to notice
 //!   a failure. Before a node may stop, the nodes also check their links to each other.
+//! - Voter changes, removals and a node's first readiness check count only nodes that have just responded to a probe.
 
 mod clocks;
 mod fitness;

@@ -4,6 +4,7 @@
 //! - A quorum counts only if its nodes [reach each other](super::reachability).
 //! - Among the nodes that can serve clients, the nodes with the least severe faults are always ready, so faults alone
 //!   never make all nodes unready.
+//! - A node with a fault never counts toward fault tolerance.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

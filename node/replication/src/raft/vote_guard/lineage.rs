@@ -8,6 +8,8 @@
 //! Raft guarantees that every leader has all committed entries, but only if no majority has lost data. openraft relies
 //! on that guarantee: n3 would keep the effects of `c` and `d`, and never apply `x` and `y`.
 //!
+//! - A node never truncates or replaces an entry that it has applied or knows to be committed, not with a snapshot
+//!   either. If the leader's log contradicts such an entry, the node serves no data and does not vote.
 //! - Each request of a leader is checked against the last committed entry before openraft sees it.
 //! - Before it follows a new leader, and before a snapshot, the node also sends the leader a [`LogSample`]. Its
 //!   [`Landmarks`] tell two logs apart even if a term was used twice, and even if the leader has purged its log.

@@ -5,7 +5,8 @@
 //! - another process runs with the node's id, or
 //! - another cluster has replaced the node's cluster.
 //!
-//! Its exchange of reports also tells a node that it was removed, and the leader which disks are full.
+//! Its exchange of reports also tells a node that it was removed, and the leader which disks are full. A node believes
+//! that it was removed only if a majority of the voters says so.
 //!
 //! # Old disks
 //!

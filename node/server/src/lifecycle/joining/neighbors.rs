@@ -8,6 +8,8 @@
 //! | has replaced this one by `--restore-if-empty`, or cannot prove its claim | split brain | a warning |
 //! | was replaced by this one, or has replaced the same cluster | split brain | a warning |
 //! | is unrelated | a note, or a warning if `--join` names it | the same |
+//!
+//! A fence is stored on the node's disk, so it outlasts a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -8,6 +8,8 @@
 //! - Only one node rebuilds at a time.
 //! - `/kv` must have a healthy quorum without all nodes that wait for a rebuild.
 //! - Slots move whenever they can. A move copies them from a quorum, and so trusts no disk that has just failed.
+//! - A rebuilt node serves its old slots without copying them only if its permit in the log says so. Ring files that
+//!   are known to be outdated or lost get no such permit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Repairs the data that is marked as corrupt, with the least drastic remedy that works.
+//!
+//! A repair writes only a value that matches this node's own checksum, or a ring record that is merged from all other
+//! owners.
 
 use std::convert::Infallible;
 use std::path::Path;

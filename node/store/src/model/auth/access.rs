@@ -8,6 +8,8 @@
 //!
 //! A node checks a write before proposing it, which keeps most forbidden writes out of the log. Every replica checks
 //! the write again when applying it, and that second check is authoritative.
+//!
+//! A retry gets the outcome of the first attempt, even if the permissions have changed since.
 
 use std::collections::BTreeSet;
 

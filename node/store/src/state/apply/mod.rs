@@ -6,6 +6,9 @@
 //! An entry that changes too much for one batch is split across several batches. Each batch records how much of the
 //! entry is done, in a [`PartialEntry`]. Until the write is complete, readers read the previous revision from the
 //! history, so they never see half of a write.
+//!
+//! Only the replicated state decides what an entry does. Which history files this node happens to have never matters,
+//! and neither does which rows it has in its value log.
 
 mod access;
 mod authors;

@@ -15,6 +15,7 @@
 //! - A program that watches `conf` gets no event before a version is valid, and gets one after the old version is gone.
 //!   Traefik needs both, because it also reads hidden directories.
 //! - `conf` may belong to a hostile user. Files are written only below `..muster`, which no other user can change.
+//! - `render` writes and deletes only through the directory that it has opened, and follows no link inside it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};

@@ -1,4 +1,6 @@
 //! Tracks the ring layout that this node is using.
+//!
+//! A node that has used a layout never returns to an older one, not after a crash either.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

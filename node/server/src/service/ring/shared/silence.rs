@@ -8,6 +8,8 @@
 //! - A ping needs no disk, and does not share a connection with large requests.
 //! - The other owners show how long a ping takes at the moment, and that a request can succeed without the late owner.
 //! - All requests share the pings. At most one is in flight to each peer.
+//! - A request gives up on an owner before the attempt's timeout at most once, and only while a quorum of the other
+//!   owners responds to pings. A late success of that attempt still counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
