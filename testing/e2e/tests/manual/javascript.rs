@@ -1,4 +1,6 @@
 //! The manual's JavaScript examples, in Node.js and in a real browser, behind a proxy.
+//!
+//! The example for a secured cluster is marked `javascript` instead of `js`, and `pages` runs it.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::fs;

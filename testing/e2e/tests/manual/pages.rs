@@ -21,12 +21,48 @@ async fn run_with(page: &str, endpoint: &str, variables: &[(&str, &str)]) {
 }
 
 async fn run_text(text: &str, endpoint: &str, variables: &[(&str, &str)]) {
+    run_in(TestDir::new("files"), text, endpoint, variables).await;
+}
+
+/// Like [`run_text`], but first saves each block that begins with a file name in a comment, such as `// main.go`.
+async fn run_with_files(text: &str, endpoint: &str) {
     let directory = TestDir::new("files");
+    for block in text.split("```").skip(1).step_by(2) {
+        let (_language, code) = block.split_once('\n').unwrap();
+        if let Some(comment) = code.strip_prefix("# ").or_else(|| code.strip_prefix("// ")) {
+            let name = comment.split_whitespace().next().unwrap();
+            fs::write(directory.path().join(name), code).unwrap();
+        }
+    }
+    run_in(directory, text, endpoint, &[]).await;
+}
+
+/// Runs a page against `muster up --secure`, on the ports that begin with these three digits. The first node is
+/// killed beforehand, so the page's program has to fail over.
+async fn run_on_secured_cluster(page: &str, digits: &str) {
+    let start = format!(
+        r#"```console
+$ muster up --secure --base-port {digits}0 --registry-port 0 > up.log 2>&1 &
+$ while kill -0 $! && ! grep -qs 'Ready after' up.log; do sleep 0.1; done
+$ muster --secret muster-up/secret wait voters=3 > /dev/null; echo $?
+0
+$ kill -9 $(awk '$1 == "n1" {{ print $4 }}' up.log); echo $?
+0
+```
+"#
+    );
+    let text = read_page(page, "http://127.0.0.1:8050").replace("127.0.0.1:805", &format!("127.0.0.1:{digits}"));
+    run_with_files(&format!("{start}{text}"), &format!("127.0.0.1:{digits}0")).await;
+}
+
+async fn run_in(directory: TestDir, text: &str, endpoint: &str, variables: &[(&str, &str)]) {
     fs::write(directory.path().join("page.md"), text).unwrap();
     let programs = binaries::program("muster").parent().unwrap().canonicalize().unwrap();
+    let installed = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/programs");
+    let inherited = std::env::var("PATH").unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_tutorial"))
         .arg("page.md")
-        .env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()))
+        .env("PATH", format!("{}:{installed}/bin:{installed}/python/bin:{inherited}", programs.display()))
         .env("MUSTER_ENDPOINT", endpoint)
         .env_remove("MUSTER_USER")
         .envs(variables.iter().copied())
@@ -76,6 +112,34 @@ async fn guides_with_curl() {
     for page in ["guide/keys", "guide/leases", "guide/locks", "guide/transactions"] {
         run_with(page, &crate::etcd::empty(1).await.endpoint(0), &[]).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux"]
+async fn cron() {
+    let cluster = Cluster::start_empty().await;
+    let endpoint = cluster.endpoint(0);
+    run_with_files(&read_page("guide/cron", &endpoint), &endpoint).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux, curl, jq and `testing/e2e/programs/install python`"]
+async fn election() {
+    let cluster = Cluster::start_empty().await;
+    let endpoint = cluster.endpoint(0);
+    run_with_files(&read_page("guide/election", &endpoint), &endpoint).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux, the ports 8190 to 8195 and `testing/e2e/programs/install go`"]
+async fn go_with_a_profile() {
+    run_on_secured_cluster("guide/go-java", "819").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux, Node.js and the ports 8200 to 8205"]
+async fn javascript_with_a_profile() {
+    run_on_secured_cluster("guide/javascript", "820").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
