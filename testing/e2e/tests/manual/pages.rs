@@ -99,6 +99,12 @@ async fn monitoring() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux and the ports 8230 to 8235"]
+async fn growing() {
+    run("growing", "").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux, Git, nginx, curl and the port 8180"]
 async fn configuration() {
     let cluster = Cluster::start_empty().await;
