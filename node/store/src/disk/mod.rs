@@ -207,8 +207,9 @@ impl DiskMonitor {
         self.is_in_use.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn forget_use(&self) {
-        self.is_in_use.store(false, Ordering::Relaxed);
+    /// Like [`Self::is_in_use`], but also resets the flag.
+    pub(crate) fn take_use(&self) -> bool {
+        self.is_in_use.swap(false, Ordering::Relaxed)
     }
 
     /// Names the thread that [`Self::record_use`] wakes.

@@ -90,7 +90,8 @@ impl CanaryShared {
         self.disk.unpark_on_use(std::thread::current());
         let mut fsyncs = Fsyncs::default();
         while !self.should_stop.load(Ordering::SeqCst) {
-            self.disk.forget_use();
+            // A write that has woken the canary may still hang after the canary's own write, so check once more.
+            let was_in_use = self.disk.take_use();
             self.requests.run(|| {
                 let began = Instant::now();
                 self.disk.update(|measured| measured.writing_since = Some(began));
@@ -108,7 +109,7 @@ impl CanaryShared {
             let ended = Instant::now();
             while !self.should_stop.load(Ordering::SeqCst)
                 && !self.requests.is_pending()
-                && let Some(left) = fsyncs.pause(self.disk.is_in_use()).checked_sub(ended.elapsed())
+                && let Some(left) = fsyncs.pause(was_in_use || self.disk.is_in_use()).checked_sub(ended.elapsed())
             {
                 std::thread::park_timeout(left);
             }
@@ -181,11 +182,11 @@ mod tests {
         has_begun.try_recv().unwrap();
     }
 
-    #[test]
-    fn its_file_does_not_grow() {
+    #[tokio::test]
+    async fn its_file_does_not_grow() {
         let dir = tempfile::tempdir().unwrap();
         for _ in 0..2 {
-            drop(Canary::start(dir.path(), Arc::default()).unwrap());
+            Canary::start(dir.path(), Arc::default()).unwrap().write_now().await;
         }
         assert_eq!(std::fs::metadata(dir.path().join("canary")).unwrap().len(), 8);
     }

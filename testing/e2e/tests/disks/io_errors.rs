@@ -231,6 +231,45 @@ async fn a_node_reports_a_stalled_disk_and_recovers() {
     assert_eq!(well.await, Some(()), "the node is ready again");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, and counts writes per time"]
+async fn requests_keep_the_canary_awake_and_probes_do_not() {
+    let (_disk, cluster) = alone().await;
+    let node = &cluster.nodes[0];
+    let canary_writes = || u64::from_le_bytes(std::fs::read(node.dir().join("canary")).unwrap().try_into().unwrap());
+    let count_writes_while_polling = async |path| {
+        let before = canary_writes();
+        for _ in 0..40 {
+            cluster.http.get(node.url(path)).send().await.unwrap();
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        canary_writes() - before
+    };
+    let busy = count_writes_while_polling("/kv/absent").await;
+    count_writes_while_polling("/metrics").await;
+    let idle = count_writes_while_polling("/readyz").await;
+    assert!(busy >= 10 && idle <= 1, "{busy} writes with requests, and {idle} with probes");
+}
+
+/// The node with that disk gets no request, so its canary would not notice the stall in time.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn safe_to_stop_notices_that_the_disk_of_an_idle_node_has_just_stalled() {
+    let stalling = Disk::mount().expect("this test needs root and /dev/fuse");
+    let mut cluster = Plan::new(3).lay();
+    std::os::unix::fs::symlink(stalling.path(), cluster.nodes[2].dir()).unwrap();
+    cluster.registry.start().await;
+    cluster.start_all().await;
+    let asked = cluster.nodes[0].url("/cluster/safe-to-stop");
+    let is_safe = async || cluster.http.get(&asked).within(SOON).send().await.unwrap().status == 200;
+    assert!(until(SOON, async || is_safe().await.then_some(())).await.is_some());
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    stalling.faults(|faults| faults.stalled = true);
+    let was_safe = is_safe().await;
+    stalling.faults(|faults| faults.stalled = false);
+    assert!(!was_safe);
+}
+
 /// The ring's files open during this request. That takes longer than the age of its first attempt.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]

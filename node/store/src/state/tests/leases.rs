@@ -38,7 +38,7 @@ fn a_long_lease_survives_a_restart_after_which_the_quorum_returns_late() {
 
     let state = open(&dir);
     let mut lessor = state.lock_lessor();
-    let elected = tokio::time::Instant::now() + std::time::Duration::from_secs(600);
+    let elected = tokio::time::Instant::now() + Duration::from_secs(600);
     lessor.record_quorum_contact(elected);
     lessor.handle_became_leader(2, 0, elected);
     assert_eq!((lessor.count(), lessor.expired_leases(elected).count()), (1, 0));
