@@ -28,6 +28,11 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         measure: |options| block_on(versus::large::measure(options)),
     },
     Benchmark {
+        name: "versus/listings",
+        about: "Listings of ten keys, and of 10,000 without pages, compared with etcd",
+        measure: |options| block_on(versus::listings::measure(options)),
+    },
+    Benchmark {
         name: "versus/keys",
         about: "Counts and a range delete with up to 4 million keys, compared with etcd",
         measure: |options| block_on(versus::keys::measure(options)),

@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::store::Servers;
 use super::{Comparison, Row, Sample, Store, Unit};
+use crate::machine;
 use crate::options::{Options, System};
 use crate::report::{Section, count};
 use crate::requests::Operation;
@@ -42,9 +43,9 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let mut rows = ROWS.map(|title| Row::new(title, Unit::Milliseconds, comparison.stores.len()));
     for round in 1..=rounds {
         for (column, store) in comparison.stores.iter().enumerate() {
-            for (row, time) in rows.iter_mut().zip(measure_store(store, round).await) {
-                eprintln!("{}, round {round}, {}: {time:.1?}", row.title, store.name);
-                row.samples[column].push(Sample::time(time));
+            for (row, sample) in rows.iter_mut().zip(measure_store(store, round).await) {
+                eprintln!("{}, round {round}, {}: {:.1} ms", row.title, store.name, sample.value);
+                row.samples[column].push(sample);
             }
         }
     }
@@ -64,7 +65,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
     section
 }
 
-async fn measure_store(store: &Store, round: u64) -> [Duration; ROWS.len()] {
+async fn measure_store(store: &Store, round: u64) -> [Sample; ROWS.len()] {
     let dir = tempfile::tempdir().unwrap();
     let [file, copy, data_dir] = ["backup", "copy", "data"].map(|name| dir.path().join(name));
     let endpoint = store.addresses().await[0];
@@ -85,7 +86,7 @@ async fn measure_store(store: &Store, round: u64) -> [Duration; ROWS.len()] {
         Servers::Muster(cluster) => time_muster_join(store, cluster.nodes[0].peer(), &name, &data_dir).await,
         Servers::Etcd(_) => time_etcd_join(store, endpoint, &name, &data_dir).await,
     };
-    [backup, floor, restore, join]
+    [Sample::time(backup), Sample::time(floor), Sample::time(restore), join]
 }
 
 /// Times `work`, after the disk has finished all earlier work.
@@ -116,16 +117,21 @@ fn run(command: &mut Command) -> Vec<u8> {
     output.stdout
 }
 
-async fn time_muster_join(store: &Store, seed: SocketAddr, name: &str, data_dir: &Path) -> Duration {
+async fn time_muster_join(store: &Store, seed: SocketAddr, name: &str, data_dir: &Path) -> Sample {
     let [client, peer] = free_addresses();
     let args = [format!("--http={client}"), format!("--peer={peer}"), format!("--join={seed}")];
     let mut node = Node::new(name, data_dir, args);
     node.process.run_as(store.program.clone());
     node.spawn();
-    time_until_serving(client).await
+    with_processor_time(time_until_serving(client).await, &node.process)
 }
 
-async fn time_etcd_join(store: &Store, leader: SocketAddr, name: &str, data_dir: &Path) -> Duration {
+/// Adds all the processor time that a new node has used.
+fn with_processor_time(time: Duration, node: &Process) -> Sample {
+    Sample { processor_millis: Some(machine::processor_time(&[node.pid()]).as_secs_f64() * 1e3), ..Sample::time(time) }
+}
+
+async fn time_etcd_join(store: &Store, leader: SocketAddr, name: &str, data_dir: &Path) -> Sample {
     let [client, peer] = free_addresses();
     let member = format!("etcdctl --endpoints {leader} -w json member");
     let added = run(&mut command(store, &format!("{member} add {name} --learner --peer-urls=http://{peer}")));
@@ -152,7 +158,7 @@ async fn time_etcd_join(store: &Store, leader: SocketAddr, name: &str, data_dir:
     let began = Instant::now();
     // etcd may open its client port several seconds later, which has nothing to do with the amount of data.
     eventually("the snapshot", JOIN_TIMEOUT, async || learner.has_logged("applied snapshot").then_some(())).await;
-    let time = began.elapsed();
+    let time = with_processor_time(began.elapsed(), &learner);
     // etcd allows only one learner at a time.
     run(&mut command(store, &format!("{member} remove {:x}", added["member"]["ID"].as_u64().unwrap())));
     time

@@ -12,6 +12,7 @@ pub(crate) mod floods;
 pub(crate) mod keys;
 pub(crate) mod kubernetes;
 pub(crate) mod large;
+pub(crate) mod listings;
 mod results;
 pub(crate) mod resume;
 mod slow_fsync;
