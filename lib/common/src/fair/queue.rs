@@ -13,7 +13,7 @@ use super::ClientId;
 
 /// How many clients without items keep their tags. Beyond that, their debts are forgiven.
 const MAX_IDLE_CLIENTS: usize = 1_024;
-/// How many items the buffer of such a client may have room for.
+/// The largest buffer that a client without items keeps, in items.
 const MAX_IDLE_CAPACITY: usize = 4;
 
 /// A queue that serves all waiting clients the same cost. The caller chooses the unit of cost, and limits the length.

@@ -5,8 +5,8 @@
 //! is used up, a connection runs only while it holds the thread's one permit. That permit is withheld until all runnable
 //! connections have queued for it, which puts them into a fair order.
 //!
-//! Queuing costs up to a sixth of the throughput, so it begins only if a thread is both shared and saturated, and ends
-//! when the queue is empty.
+//! Queuing costs up to a sixth of the throughput, so it begins only if several clients share the thread, and the thread has
+//! not run out of work for a whole time slice. It ends when the queue is empty.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use muster_common::fair::{ClientId, FairPermit, FairSemaphore};
+use tokio::runtime::{Handle, RuntimeMetrics};
 use tokio::task::{spawn_local, yield_now};
 
 /// How long connections run before the thread looks for new I/O, which takes a few microseconds.
@@ -24,44 +25,31 @@ const TIME_SLICE: Duration = Duration::from_micros(500);
 const MAX_PAUSE: Duration = Duration::from_millis(2);
 /// How long a thread counts as shared after it has switched between two clients.
 const SHARED_FOR: Duration = Duration::from_secs(5);
-/// A thread counts as saturated unless it is idle for one part in this many of the time that it runs connections.
-const IDLE_FACTOR: u32 = 4;
 
 thread_local! {
     static THREAD: FairSemaphore = FairSemaphore::new(1);
     static SLICE_USED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     static LAST_CLIENT: Cell<Option<ClientId>> = const { Cell::new(None) };
     static LAST_SWITCH: Cell<Option<Instant>> = const { Cell::new(None) };
-    /// When the last connection that ran without the permit returned.
-    static LAST_RUN: Cell<Option<Instant>> = const { Cell::new(None) };
-}
-
-/// How a connection may use the thread for one poll.
-enum Turn {
-    /// No other client has used the thread lately.
-    Alone,
-    /// The thread is shared, but nobody is queued. The poll begins at this time.
-    Unqueued(Instant),
-    Queued(FairPermit),
+    /// How often the thread had run out of work, and when it was first seen to be busy after that.
+    static BUSY_SINCE: Cell<Option<(u64, Instant)>> = const { Cell::new(None) };
 }
 
 /// Runs a connection, and charges each poll to the current client.
 pub(crate) async fn run_fairly<F: Future>(mut connection: Pin<&mut F>) -> F::Output {
     let thread = THREAD.with(FairSemaphore::clone);
+    let runtime = Handle::current().metrics();
     loop {
-        let mut turn = Some(match now_if_thread_is_shared(ClientId::current()) {
-            None => Turn::Alone,
-            Some(_) if thread.is_exhausted() => Turn::Queued(thread.acquire().await),
-            Some(now) => Turn::Unqueued(now),
-        });
         // Poll the connection once, and continue at its next wakeup.
+        let mut permit = if must_queue(&thread, &runtime) { Some(thread.acquire().await) } else { None };
+        let mut is_polled = false;
         let step = poll_fn(|cx| {
-            let Some(turn) = turn.take() else { return Poll::Ready(None) };
+            if std::mem::replace(&mut is_polled, true) {
+                return Poll::Ready(None);
+            }
             let polled = connection.as_mut().poll(cx);
-            match turn {
-                Turn::Alone => {}
-                Turn::Unqueued(began) => start_queuing_if_saturated(&thread, began),
-                Turn::Queued(permit) => release_thread(&thread, permit),
+            if let Some(permit) = permit.take() {
+                release_thread(&thread, permit);
             }
             polled.map(Some)
         });
@@ -71,25 +59,37 @@ pub(crate) async fn run_fairly<F: Future>(mut connection: Pin<&mut F>) -> F::Out
     }
 }
 
-/// Records that `client` wants to run. Returns the current time if another client has used this thread lately.
-fn now_if_thread_is_shared(client: ClientId) -> Option<Instant> {
-    let has_switched = LAST_CLIENT.replace(Some(client)).is_some_and(|last| last != client);
-    let last_switch = if has_switched { None } else { Some(LAST_SWITCH.get()?) };
-    let now = Instant::now();
-    LAST_SWITCH.set(Some(last_switch.unwrap_or(now)).filter(|switch| now - *switch < SHARED_FOR));
-    LAST_SWITCH.get().map(|_| now)
-}
-
-/// Charges a poll that `began` without the permit to the time slice. Idle time before the poll refills the slice.
-fn start_queuing_if_saturated(thread: &FairSemaphore, began: Instant) {
-    let now = Instant::now();
-    let idle = LAST_RUN.replace(Some(now)).map_or(Duration::ZERO, |last| began - last);
-    let used = SLICE_USED.take().saturating_sub(idle * IDLE_FACTOR) + (now - began);
-    if used < TIME_SLICE {
-        SLICE_USED.set(used);
-    } else if let Some(permit) = thread.acquire().now_or_never() {
+/// Returns whether the current client needs the permit. Starts the queuing if the thread has become saturated.
+fn must_queue(thread: &FairSemaphore, runtime: &RuntimeMetrics) -> bool {
+    if !is_thread_shared(ClientId::current()) {
+        return false;
+    }
+    if thread.is_exhausted() {
+        return true;
+    }
+    // tokio parks a thread only when it has no runnable task.
+    let (parks, now) = (runtime.worker_park_count(0), Instant::now());
+    let Some((_, busy_since)) = BUSY_SINCE.get().filter(|(earlier_parks, _)| *earlier_parks == parks) else {
+        BUSY_SINCE.set(Some((parks, now)));
+        return false;
+    };
+    if now - busy_since < TIME_SLICE {
+        return false;
+    }
+    BUSY_SINCE.set(None);
+    if let Some(permit) = thread.acquire().now_or_never() {
         withhold_permit(thread, permit);
     }
+    true
+}
+
+/// Records that `client` wants to run, and returns whether another client has used this thread within [`SHARED_FOR`].
+fn is_thread_shared(client: ClientId) -> bool {
+    let has_switched = LAST_CLIENT.replace(Some(client)).is_some_and(|last| last != client);
+    let switch =
+        if has_switched { Some(Instant::now()) } else { LAST_SWITCH.get().filter(|it| it.elapsed() < SHARED_FOR) };
+    LAST_SWITCH.set(switch);
+    switch.is_some()
 }
 
 /// Passes the permit on: immediately, or after looking for new I/O if the time slice is used up.
@@ -132,6 +132,11 @@ mod tests {
         spawn_local(Account::new(ClientId::User(user)).scope(async { run_fairly(pin!(connection)).await }))
     }
 
+    fn keep_busy() {
+        let began = Instant::now();
+        while began.elapsed() < TIME_SLICE / 2 {}
+    }
+
     #[test]
     fn a_quiet_client_does_not_wait_for_each_connection_of_a_flood() {
         const CONNECTIONS: usize = 50;
@@ -143,8 +148,9 @@ mod tests {
                 let flood_steps = flood_steps.clone();
                 spawn_connection(1, async move {
                     for _ in 0..STEPS * 10 {
-                        let began = Instant::now();
-                        while began.elapsed() < TIME_SLICE {}
+                        keep_busy();
+                        // Like a renewal, half of the work runs outside the connection's task.
+                        spawn_local(async { keep_busy() });
                         flood_steps.set(flood_steps.get() + 1);
                         yield_now().await;
                     }
