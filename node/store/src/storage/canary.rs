@@ -9,6 +9,7 @@
 
 use std::fs::File;
 use std::io;
+use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::requests::JobRequests;
-use crate::disk::DiskMonitor;
+use crate::disk::{DiskMonitor, STALL_THRESHOLD};
 use crate::files::layout::CANARY;
 
 /// The interval between two writes while requests or log entries arrive.
@@ -39,6 +40,8 @@ pub(super) struct Canary {
 struct CanaryShared {
     disk: Arc<DiskMonitor>,
     requests: JobRequests,
+    /// Whether the last write has stalled, or has failed for another reason than a full disk.
+    has_failed: AtomicBool,
     should_stop: AtomicBool,
 }
 
@@ -75,17 +78,18 @@ impl Canary {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// Waits for the end of a write that begins after this call.
-    pub(super) async fn write_now(&self) {
+    /// Waits for the end of a write that begins after this call. Returns false if the disk has stalled or failed.
+    pub(super) async fn write_now(&self) -> bool {
         if let Some(thread) = &self.thread {
             self.shared.requests.request_and_wait(|| thread.thread().unpark()).await;
         }
+        !self.shared.has_failed.load(Ordering::SeqCst)
     }
 }
 
 impl CanaryShared {
-    /// Writes until the canary is dropped. An I/O error does not count as a stall, because other code that uses the
-    /// disk will see the same error.
+    /// Writes until the canary is dropped. An I/O error does not count as a stall, because the next write to the log will
+    /// see the same error.
     fn run(&self, mut write: impl FnMut() -> io::Result<()>) {
         self.disk.unpark_on_use(std::thread::current());
         let mut fsyncs = Fsyncs::default();
@@ -95,10 +99,12 @@ impl CanaryShared {
             self.requests.run(|| {
                 let began = Instant::now();
                 self.disk.update(|measured| measured.writing_since = Some(began));
-                if let Err(error) = write() {
+                let error = write().err().filter(|error| !matches!(error.kind(), StorageFull | QuotaExceeded));
+                if let Some(error) = &error {
                     log::debug!(error:%; "the periodic disk check failed to write: {error}");
                 }
                 fsyncs = Fsyncs { took_before: fsyncs.took, took: began.elapsed() };
+                self.has_failed.store(error.is_some() || fsyncs.took >= STALL_THRESHOLD, Ordering::SeqCst);
                 self.disk.update(|measured| {
                     measured.writing_since = None;
                     // Report the faster of the two, so that one outlier does not make the disk count as slow.
@@ -141,7 +147,6 @@ mod tests {
     use std::sync::mpsc;
 
     use super::*;
-    use crate::disk::STALL_THRESHOLD;
 
     #[test]
     fn a_write_that_takes_too_long_is_a_stall() {
@@ -180,6 +185,17 @@ mod tests {
         has_begun.recv().unwrap();
         canary.write_now().await;
         has_begun.try_recv().unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_write_that_fails_or_stalls_fails_the_check() {
+        let slow = || {
+            std::thread::sleep(STALL_THRESHOLD);
+            Ok(())
+        };
+        for write in [slow, || Err(io::ErrorKind::ReadOnlyFilesystem.into())] {
+            assert!(!Canary::spawn_thread(Arc::default(), write).unwrap().write_now().await);
+        }
     }
 
     #[tokio::test]

@@ -69,7 +69,8 @@ impl Storage {
 
     /// Looks for deleted files with data, and publishes the result. Blocks.
     pub(super) fn find_deleted_data_files(&self) -> Result<(), StateError> {
-        let _one_check = self.deleted.metadata.lock();
+        // The lock keeps an older result from replacing a newer one.
+        let _checking = self.deleted.metadata.lock();
         // Without an anchor, all files would seem to be missing.
         if self.lock.is_displaced() {
             return Ok(());

@@ -9,7 +9,6 @@ use muster_api::users::KeyspaceKind;
 use muster_cluster::world::spawn_blocking;
 use muster_common::data_dir::LockedDir;
 use muster_common::paths::shown;
-use muster_common::warnings;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex as AsyncMutex, SetOnce, mpsc, watch};
@@ -329,21 +328,20 @@ impl Storage {
         self.maintenance.defragment().await;
     }
 
-    /// Checks now whether the disk responds, has space, and still has this node's files, and publishes the result in the
-    /// [`DiskState`]. Does not return while the disk hangs.
-    pub async fn check_disk(self: &Arc<Self>) {
+    /// Returns whether the disk completes a write in time. If so, also measures its free space, looks for deleted files,
+    /// and publishes the results in the [`DiskState`]. Does not return while the disk hangs.
+    pub async fn check_disk(self: &Arc<Self>) -> bool {
         // A simulated disk never hangs, and a simulated power failure replaces files.
         if cfg!(simulated) {
-            return;
+            return true;
         }
-        // The canary goes first, so that repeated checks of a hung disk occupy no further threads.
-        self.canary.write_now().await;
         let storage = self.clone();
-        let check = move || {
+        let check_files = move || {
             storage.log.measure_disk();
-            warnings::track_task("check for deleted files", &storage.find_deleted_data_files());
+            storage.find_deleted_data_files()
         };
-        let _: Result<_, _> = spawn_blocking(check).await;
+        // The canary goes first, so that repeated checks of a hung disk occupy no further threads.
+        self.canary.write_now().await && matches!(spawn_blocking(check_files).await, Ok(Ok(())))
     }
 
     /// Waits until the free space is back at [`DiskSpace::Ok`].

@@ -123,8 +123,8 @@ impl HealthMonitor {
         self.probe_members(&self.replicas_and_live_members(), &BTreeSet::new()).await
     }
 
-    /// Like `probe_all_members`. If the result `is_acceptable`, the nodes also check their disks and
-    /// their links to each other, and the health after that check is returned. A link that has just broken delays it by about three seconds.
+    /// Like `probe_all_members`. If the result `is_acceptable`, the nodes also check their disks and their links to each
+    /// other, and the health after those checks is returned. A link that has just broken delays it by about three seconds.
     pub async fn probe_members_and_links(&self, is_acceptable: impl Fn(&ReplicaHealth) -> bool) -> ReplicaHealth {
         let health = self.probe_all_members().await;
         if !is_acceptable(&health) {
@@ -411,7 +411,7 @@ impl HealthMonitor {
         let disk_check = timeout(LINK_VERIFICATION_TIMEOUT, self.storage.check_disk());
         let (broken_links, disk_check) = tokio::join!(self.links.verify(&scope.links_to), disk_check);
         let mut response = self.build_probe_response(wanted);
-        if disk_check.is_err() {
+        if disk_check != Ok(true) {
             response.report = None;
         }
         if let Some(report) = &mut response.report {
