@@ -21,8 +21,10 @@ pub(super) async fn keep_auth_enabled(app: Weak<AppState>) {
         if app.keyspace.leader().is_some() {
             enable_auth_if_required(&app).await;
         }
+        let mut users = app.keyspace.subscribe_users();
         drop(app);
         tokio::time::sleep(POLL_INTERVAL).await;
+        let _: Result<_, _> = users.wait_for(|users| !users.enabled).await;
     }
 }
 

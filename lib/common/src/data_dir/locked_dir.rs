@@ -19,14 +19,14 @@ use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use crate::paths;
+use crate::{paths, warnings};
 
 const LOCK_FILE: &str = "lock";
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -147,27 +147,34 @@ impl LockedDir {
             return std::future::pending().await;
         }
         // A thread of its own wakes once for each check. A timer and a blocking task would wake three threads.
-        let (report, reported) = oneshot::channel();
-        let dir = Arc::downgrade(&self.0);
-        let watch = move || {
-            // One check is not enough, because a network file system may fail briefly.
-            let mut was_displaced = false;
-            loop {
-                std::thread::sleep(CHECK_INTERVAL);
-                let Some(dir) = dir.upgrade().filter(|_| !report.is_closed()).map(Self) else { return };
-                let is_displaced = dir.is_displaced();
-                if was_displaced && is_displaced && !dir.0.has_deleted_files.load(Ordering::SeqCst) {
-                    return drop(report.send(DirDisplaced(dir.0.given.clone())));
-                }
-                was_displaced = is_displaced;
+        loop {
+            let (report, reported) = oneshot::channel();
+            let dir = Arc::downgrade(&self.0);
+            let thread = std::thread::Builder::new().name("data-dir".to_owned());
+            warnings::track_task(
+                "watch the data directory",
+                &thread.spawn(move || Self::watch(&dir, report)).map(drop),
+            );
+            match reported.await {
+                Ok(displaced) => return displaced,
+                Err(_) => tokio::time::sleep(CHECK_INTERVAL).await,
             }
-        };
-        if let Err(error) = std::thread::Builder::new().name("data-dir".to_owned()).spawn(watch) {
-            log::warn!(error:%; "failed to start the thread that notices an unmounted data directory: {error}");
         }
-        match reported.await {
-            Ok(displaced) => displaced,
-            Err(_) => std::future::pending().await,
+    }
+
+    /// Checks the directory until it is displaced, or until nobody waits for the report. Blocks.
+    fn watch(dir: &Weak<Shared>, report: oneshot::Sender<DirDisplaced>) {
+        // One check is not enough, because a network file system may fail briefly.
+        let mut was_displaced = false;
+        loop {
+            std::thread::sleep(CHECK_INTERVAL);
+            let Some(dir) = dir.upgrade().filter(|_| !report.is_closed()).map(Self) else { return };
+            let is_displaced = dir.is_displaced();
+            if was_displaced && is_displaced && !dir.0.has_deleted_files.load(Ordering::SeqCst) {
+                let _: Result<_, _> = report.send(DirDisplaced(dir.0.given.clone()));
+                return;
+            }
+            was_displaced = is_displaced;
         }
     }
 
