@@ -2,7 +2,8 @@
 
    Properties:
    - The lease does not expire before its TTL has passed since the grant, or since a successful renewal was sent.
-   - An outage does not count toward that TTL, except for MAX_GAP of it.
+   - An outage does not count toward that TTL, except for MAX_GAP of it. Unless a node restarts, a lease that is live when
+     the outage begins can still be renewed for MAX_GAP after it.
    - A renewal that is sent after the lease has ended does not succeed.
 
    Bounds: two nodes that can lead, TICKS ticks of time, one outage that is longer than the TTL, RENEWALS renewals, one
@@ -28,6 +29,8 @@
    full-broken: IS_LOGGED=0 TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=2 RESTARTS=0 IGNORES_TERM_OF_EXPIRY
    small-broken: IS_LOGGED=0 TICKS=0 RENEWALS=1 WRITES=0 ELECTIONS=0 RESTARTS=0 OVERTAKES_THE_END
    small-broken: IS_LOGGED=0 TICKS=0 RENEWALS=0 WRITES=0 ELECTIONS=0 RESTARTS=0 IGNORES_OUTAGES
+   small-broken: IS_LOGGED=0 TICKS=1 RENEWALS=0 WRITES=0 ELECTIONS=0 RESTARTS=0 HAS_NO_GRACE_PERIOD
+   full-broken: IS_LOGGED=1 IS_KEY TICKS=1 RENEWALS=0 WRITES=0 ELECTIONS=0 RESTARTS=0 HAS_NO_GRACE_PERIOD
    small-broken: IS_LOGGED=1 TICKS=0 RENEWALS=0 WRITES=1 ELECTIONS=1 RESTARTS=0 LOG_TIME_COUNTS_OUTAGES
 */
 
@@ -51,7 +54,7 @@ typedef Node {
     byte leads_in, own_first_index;
     /* `Lessor` */
     bool has_lease;
-    byte deadline, renewed_at_log_time, last_contact, paused_time, prepared_term;
+    byte deadline, renewed_at_log_time, last_contact, paused_time, grace_end, expiry_time, prepared_term;
     /* `LogClock` */
     bool has_reference; byte reference_at, reference_log_time
 };
@@ -90,6 +93,12 @@ inline pass_time(length_of_time, counted) {
 #else
 #define TIMER_CLOCK(n) UNPAUSED(n)
 #endif
+/* `Lessor::expiry_lag` */
+#if defined(IGNORES_OUTAGES) || defined(LOG_TIME_COUNTS_OUTAGES) || defined(HAS_NO_GRACE_PERIOD)
+#define LAG(n) 0
+#else
+#define LAG(n) (UNPAUSED(n) - nodes[n].expiry_time)
+#endif
 
 /* `LogClock::next_log_time_ms`. LOG_TIME has the result. */
 #define LOG_TIME(n) (nodes[n].reference_log_time + LOG_CLOCK(n) - nodes[n].reference_at)
@@ -110,12 +119,19 @@ inline append(me, what) {
 }
 
 /* `Lessor::record_quorum_contact` */
-inline record_contact(me) { ME.paused_time = ME.paused_time + OPEN_PAUSE(me); ME.last_contact = now }
+inline record_contact(me) {
+    if
+    :: OPEN_PAUSE(me) > 0 -> ME.expiry_time = ME.last_contact - ME.paused_time; ME.grace_end = UNPAUSED(me) + MAX_GAP
+    :: OPEN_PAUSE(me) == 0 && UNPAUSED(me) >= ME.grace_end -> ME.expiry_time = UNPAUSED(me); ME.grace_end = 0
+    :: else
+    fi;
+    ME.paused_time = ME.paused_time + OPEN_PAUSE(me); ME.last_contact = now
+}
 
 #ifdef IS_KEY
 inline restart_timer(me) { skip }
 inline prepare_lessor(me) { read_log_clock(me) }
-#define IS_UNEXPIRED(n) (nodes[n].has_lease && LOG_TIME(n) < nodes[n].renewed_at_log_time + TTL)
+#define IS_UNEXPIRED(n) (nodes[n].has_lease && LOG_TIME(n) < nodes[n].renewed_at_log_time + TTL + LAG(n))
 #else
 inline restart_timer(me) { ME.deadline = TIMER_CLOCK(me) + TTL }
 
@@ -131,7 +147,7 @@ inline prepare_lessor(me) {
     fi;
     ME.prepared_term = ME.leads_in
 }
-#define IS_UNEXPIRED(n) (nodes[n].has_lease && TIMER_CLOCK(n) < nodes[n].deadline)
+#define IS_UNEXPIRED(n) (nodes[n].has_lease && TIMER_CLOCK(n) < nodes[n].deadline + LAG(n))
 #endif
 
 /* Whether an entry from `start` on may end the lease: `LeaseEnds::last_index` */
@@ -145,7 +161,12 @@ proctype world() {
 end: do
     :: d_step { ticks < TICKS; ticks++; pass_time(1, 1); printf("time passes\n") }
     /* All nodes are frozen, or no quorum responds. */
-    :: d_step { !had_outage; had_outage = true; pass_time(OUTAGE, MAX_GAP); printf("an outage\n") }
+    :: d_step {
+        !had_outage; had_outage = true; printf("an outage\n");
+        found = promised > 0 && RESTARTS == 0;
+        pass_time(OUTAGE, MAX_GAP);
+        promised = (found -> MAX(promised, MAX_GAP) : promised)
+    }
     od
 }
 
@@ -181,10 +202,7 @@ end: do
     /* `expire_due_leases` or `expire_due_keys` decides. Its leader may have been deposed since it was confirmed. */
     :: d_step {
         HAS_APPLIED_OWN_ENTRY(me) && expiry_term == 0;
-#ifndef IS_KEY
-        record_contact(me);
-#endif
-        prepare_lessor(me);
+        record_contact(me); prepare_lessor(me);
         if
         :: ME.has_lease && !IS_UNEXPIRED(me) -> expiry_term = ME.leads_in; expiry_node = me; expiry_seen = ME.applied
         :: else
@@ -215,7 +233,8 @@ end: do
     :: d_step {
         restarts < RESTARTS; restarts++; printf("n%d restarts\n", me);
         leader = (leader == me -> NOBODY : leader);
-        ME.leads_in = 0; ME.prepared_term = 0; ME.last_contact = now; ME.paused_time = 0; restart_timer(me)
+        ME.leads_in = 0; ME.prepared_term = 0; ME.last_contact = now; ME.paused_time = 0;
+        ME.expiry_time = now; ME.grace_end = 0; restart_timer(me)
     }
     od
 }
