@@ -85,6 +85,20 @@ fn a_key_with_a_ttl_gets_the_time_of_an_outage_back() {
     assert!(!has_key(&mut cluster, leader, Freshness::Linearizable));
 }
 
+/// The leader keeps its term, and the key's deadline comes before the leader can notice the outage.
+#[test]
+fn a_key_outlives_a_deadline_at_the_start_of_an_outage() {
+    let mut cluster = start_cluster(1, 3);
+    assert_eq!(send(&mut cluster, 0, Invocation::Attach("key".to_owned(), None)), Reply::Done);
+    run_for(&mut cluster, LIFE - 150);
+    Fault::LostMajority.begin(&mut cluster);
+    run_for(&mut cluster, 700);
+    repair(&mut cluster);
+    assert!(has_key(&mut cluster, 0, Freshness::Linearizable));
+    run_for(&mut cluster, LIFE);
+    assert!(!has_key(&mut cluster, 0, Freshness::Linearizable));
+}
+
 /// The counterexample of `testing/models/leases.pml` with `LOG_TIME_COUNTS_OUTAGES`. The leader keeps its term through the
 /// outage, so its next entry could tell the next leader that the TTL has passed.
 #[test]

@@ -14,6 +14,9 @@
 //!
 //! The timers and the log time follow a clock that is paused while the cluster cannot accept renewals. The lessor
 //! detects such an outage as a gap between two calls of [`Lessor::record_quorum_contact`].
+//!
+//! By the time it notices the gap, that clock has run on for half a second, in which nobody could renew. So leases
+//! expire by a second clock, which waits at the last contact until a grace period after the outage has passed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,6 +50,11 @@ pub struct Lessor {
     last_quorum_contact: Option<Instant>,
     /// The total length of the outages up to that contact.
     paused_time: Duration,
+    /// The time up to which leases are due, by the [unpaused](Self::unpaused) clock. It never decreases, so a lease that
+    /// is due stays due. Its expiry may already be in the log.
+    expiry_time: Option<Instant>,
+    /// When the grace period after the last outage ends, by the same clock.
+    grace_end: Option<Instant>,
 }
 
 /// The timer of one lease.
@@ -102,12 +110,28 @@ impl Lessor {
 
     /// Records that the cluster can accept renewals at `now`, which ends an outage.
     pub fn record_quorum_contact(&mut self, now: Instant) {
-        self.paused_time = now - self.unpaused(now);
+        let unpaused = self.unpaused(now);
+        if let Some(last) = self.last_quorum_contact.filter(|last| now - *last > MAX_GAP) {
+            // Advance to the beginning of the outage, so that leases still end if every contact is late.
+            self.expiry_time = Some(self.unpaused(last));
+            self.grace_end = Some(unpaused + MAX_GAP);
+        } else if self.grace_end.is_none_or(|end| unpaused >= end) {
+            self.expiry_time = Some(unpaused);
+        }
+        self.paused_time = now - unpaused;
         self.last_quorum_contact = Some(now);
     }
 
-    /// Returns `now` minus all outages, including one that has not ended yet. The result never decreases, so a lease
-    /// that has reached its deadline stays due. Its expiry may already be in the log.
+    /// Returns how far the time by which leases expire is behind the [unpaused](Self::unpaused) clock.
+    pub fn expiry_lag(&self, now: Instant) -> Duration {
+        self.unpaused(now) - self.expiry_time(now)
+    }
+
+    fn expiry_time(&self, now: Instant) -> Instant {
+        self.expiry_time.unwrap_or(now)
+    }
+
+    /// Returns `now` minus all outages, including one that has not ended yet. The result never decreases.
     pub fn unpaused(&self, now: Instant) -> Instant {
         self.last_quorum_contact.map_or(now, |last| now.min(last + MAX_GAP)) - self.paused_time
     }
@@ -139,7 +163,7 @@ impl Lessor {
     /// Returns the times of a granted lease, unless it has reached its deadline.
     pub fn find_live_lease(&self, id: LeaseId, now: Instant) -> Option<LiveLease> {
         let Timer { start, deadline } = *self.timers.get(&id)?;
-        let remaining = deadline - self.unpaused(now);
+        let remaining = (deadline - self.expiry_time(now)).min(start.ttl());
         (!remaining.is_zero()).then_some(LiveLease { ttl: start.ttl(), remaining, is_logged: start.is_logged() })
     }
 
@@ -152,7 +176,7 @@ impl Lessor {
 
     /// Returns the leases that have reached their deadline, earliest first.
     pub fn expired_leases(&self, now: Instant) -> impl Iterator<Item = LeaseId> {
-        let now = self.unpaused(now);
+        let now = self.expiry_time(now);
         self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= now).map(|(_, id)| *id)
     }
 
@@ -199,6 +223,10 @@ mod tests {
                     lessor.set_timer(id.parse().unwrap(), Some(start), now);
                 }
                 [">", "contact"] => lessor.record_quorum_contact(now),
+                [">", "contact", "after", ms] => {
+                    now += Duration::from_millis(ms.parse().unwrap());
+                    lessor.record_quorum_contact(now);
+                }
                 [">", "end", id] => lessor.set_timer(id.parse().unwrap(), None, now),
                 [">", "lead", term] => lessor.handle_became_leader(term.parse().unwrap(), log_time_ms, now),
                 [">", "renew", id] => match lessor.renew(id.parse().unwrap(), now) {

@@ -84,21 +84,27 @@ impl Leases {
     /// Proposes the expiry of the keys that are due, and returns how long to wait before the next check.
     async fn expire_due_keys(&self, next: &mut KeyDeadline) -> Result<Duration, LeaderRefusal> {
         let (Position { term, index: seen }, applied_ms) = self.last_applied_as_leader()?;
-        let now_ms = self.proposer.log_time_ms(term);
+        let mut now_ms = self.proposer.log_time_ms(term);
         let idle_ms = now_ms.saturating_sub(applied_ms);
         let deadlines =
             self.read_key_deadlines(*next, now_ms + CONTACT_INTERVAL.as_millis() as u64, KEYS_PER_ROUND).await?;
+        // A key is due only if its holder could have renewed it. The log time does not tell that at the start of an outage.
+        if deadlines.first().is_some_and(|(deadline_ms, _)| *deadline_ms < now_ms) {
+            self.decide_with_quorum(|_, _, _| ()).await?;
+            now_ms = now_ms.min(self.expiry_time_ms(term));
+        }
         let (due, later) = deadlines.split_at(deadlines.partition_point(|(deadline_ms, _)| *deadline_ms < now_ms));
         let is_behind = due.len() == KEYS_PER_ROUND;
         let scanned = if is_behind { due[due.len() - 1] } else { start_of_deadline(now_ms) };
-        let (spared, due): (Vec<_>, Vec<_>) = due.iter().partition(|key| self.key_renewals.has_timely_renewal(**key));
+        let (spared, expiring): (Vec<_>, Vec<_>) =
+            due.iter().partition(|key| self.key_renewals.has_timely_renewal(**key));
         let expire = |keys: &[KeyDeadline]| {
             let leases = keys.iter().map(|(_, id)| *id).collect();
             self.proposer.propose_key_expiry(ClusterOperation::Expire { term, seen, leases }, keys.len())
         };
 
-        try_join_all(due.chunks(KEYS_PER_WRITE).map(expire)).await?;
-        if due.is_empty() && self.needs_log_time(*next, now_ms, idle_ms).await? {
+        try_join_all(expiring.chunks(KEYS_PER_WRITE).map(expire)).await?;
+        if expiring.is_empty() && self.needs_log_time(*next, now_ms, idle_ms).await? {
             expire(&[]).await?;
         }
 
@@ -109,7 +115,7 @@ impl Leases {
         // An entry that the scan has not seen can add any deadline from `applied_ms` on.
         *next = start_of_deadline(applied_ms).min(spared.first().copied().unwrap_or(scanned));
         Ok(match later.first() {
-            _ if is_behind && !due.is_empty() => Duration::ZERO,
+            _ if is_behind && !expiring.is_empty() => Duration::ZERO,
             Some((deadline_ms, _)) => Duration::from_millis(deadline_ms + 1 - now_ms).max(MIN_EXPIRY_INTERVAL),
             None => CONTACT_INTERVAL,
         })

@@ -102,7 +102,7 @@ impl Leases {
             }
             let now_ms = match &key_renewal {
                 Some(renewal) => renewal.arrived_ms,
-                None => self.proposer.log_time_ms(self.last_applied_as_leader()?.0.term),
+                None => self.expiry_time_ms(self.last_applied_as_leader()?.0.term),
             };
             let read = self.disk.run_promptly(deadline, move |state| Ok(state.read_live_key_lease(id, now_ms)?));
             lease = read.await.map_err(|_| LeaderRefusal::Unknown)?;
@@ -125,7 +125,22 @@ impl Leases {
             return Ok(None);
         }
         let term = self.last_applied_as_leader()?.0.term;
-        Ok(Some(self.key_renewals.register(id, || self.proposer.log_time_ms(term))))
+        Ok(Some(self.key_renewals.register(id, || self.expiry_time_ms(term))))
+    }
+
+    /// Returns the log time before which keys are due. It stands still until the next contact with a quorum.
+    pub(super) fn expiry_time_ms(&self, term: u64) -> u64 {
+        let log_time_ms = self.proposer.log_time_ms(term);
+        log_time_ms.saturating_sub(self.state.lock_lessor().expiry_lag(Instant::now()).as_millis() as u64)
+    }
+
+    /// Confirms that the cluster accepts renewals, and then calls `decide` as [`Self::use_lessor`] does.
+    pub(super) async fn decide_with_quorum<T>(
+        &self,
+        decide: impl FnOnce(&mut Lessor, Instant, Position) -> T,
+    ) -> Result<T, LeaderRefusal> {
+        self.wait_until_applied(self.reads.get_read_index_as_leader().await?).await?;
+        self.use_lessor(decide)
     }
 
     pub(super) fn count_key_ttls(&self) -> u64 {
@@ -215,8 +230,7 @@ impl Leases {
         let due = |lessor: &mut Lessor, now, applied| {
             (Vec::from_iter(lessor.expired_leases(now).take(MAX_EXPIRIES_PER_ENTRY)), applied)
         };
-        self.wait_until_applied(self.reads.get_read_index_as_leader().await?).await?;
-        let (leases, applied) = self.use_lessor(due)?;
+        let (leases, applied) = self.decide_with_quorum(due).await?;
         let has_more = leases.len() == MAX_EXPIRIES_PER_ENTRY;
         if !leases.is_empty() {
             let expire = ClusterOperation::Expire { term: applied.term, seen: applied.index, leases };
