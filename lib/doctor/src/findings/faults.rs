@@ -39,7 +39,7 @@ impl Report<'_> {
                 );
             } else if status.disk.full {
                 let (deletes, alternative) = if status.disk.refuses_deletes {
-                    (", even deletes", "")
+                    (", and applies no changes, not even deletes", "")
                 } else {
                     ("", " Deleting keys also frees space.")
                 };

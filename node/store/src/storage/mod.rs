@@ -328,8 +328,8 @@ impl Storage {
         self.maintenance.defragment().await;
     }
 
-    /// Returns whether the disk completes a write in time. If so, also measures its free space, looks for deleted files,
-    /// and publishes the results in the [`DiskState`]. Does not return while the disk hangs.
+    /// Returns whether the disk completes a write in time, and the directory is still in its place. Also measures the free
+    /// space, looks for deleted files, and publishes the results in the [`DiskState`]. Does not return while the disk hangs.
     pub async fn check_disk(self: &Arc<Self>) -> bool {
         // A simulated disk never hangs, and a simulated power failure replaces files.
         if cfg!(simulated) {
@@ -338,10 +338,11 @@ impl Storage {
         let storage = self.clone();
         let check_files = move || {
             storage.log.measure_disk();
-            storage.find_deleted_data_files()
+            // A node whose directory is displaced is about to exit.
+            storage.find_deleted_data_files().is_ok() && !storage.lock.is_displaced()
         };
         // The canary goes first, so that repeated checks of a hung disk occupy no further threads.
-        self.canary.write_now().await && matches!(spawn_blocking(check_files).await, Ok(Ok(())))
+        self.canary.write_now().await && matches!(spawn_blocking(check_files).await, Ok(true))
     }
 
     /// Waits until the free space is back at [`DiskSpace::Ok`].
