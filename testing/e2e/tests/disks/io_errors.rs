@@ -8,7 +8,7 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::disk::{Disk, Faults};
 use muster_e2e::figures::figure;
 use muster_e2e::{Cluster, Plan, until};
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// Starts a single node on a simulated disk. The disk comes first in the
 /// tuple, because it must outlive the process.
@@ -261,7 +261,7 @@ async fn safe_to_stop_notices_that_the_disk_of_an_idle_node_has_just_stalled() {
     cluster.registry.start().await;
     cluster.start_all().await;
     let asked = cluster.nodes[0].url("/cluster/safe-to-stop");
-    let is_safe = async || cluster.http.get(&asked).within(SOON).send().await.unwrap().status == 200;
+    let is_safe = async || cluster.http.get(&asked).within(SOON).ok().await.json::<Value>()["ok"] == true;
     assert!(until(SOON, async || is_safe().await.then_some(())).await.is_some());
     tokio::time::sleep(Duration::from_secs(2)).await;
     stalling.faults(|faults| faults.stalled = true);
