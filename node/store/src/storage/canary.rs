@@ -23,7 +23,7 @@ use crate::files::layout::CANARY;
 
 /// The interval between two writes while requests or log entries arrive.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// The interval on an idle node, which then writes 35 MB a day.
+/// The interval on an idle node. Its writes then add up to 35 MB a day.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// An fsync that takes this much longer than the previous fsync is repeated soon, even on an idle node.
 const SLOWDOWN: Duration = Duration::from_millis(50);
