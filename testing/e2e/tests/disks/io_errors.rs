@@ -334,9 +334,8 @@ async fn a_registrys_record_survives_a_power_failure() {
         disk.files()
     );
     cluster.registry.start().await;
-    let clusters: serde_json::Value =
-        cluster.http.get(format!("{}/clusters", cluster.registry.url())).ok().await.json();
-    let before: serde_json::Value = serde_json::from_str(&before).unwrap();
+    let clusters: Value = cluster.http.get(format!("{}/clusters", cluster.registry.url())).ok().await.json();
+    let before: Value = serde_json::from_str(&before).unwrap();
     assert_eq!(clusters["clusters"][0]["cluster_id"], before["clusters"][0]["cluster_id"]);
 }
 
