@@ -162,13 +162,16 @@ impl LockedDir {
         }
     }
 
-    /// Checks the directory until it is displaced, or until nobody waits for the report. Blocks.
+    /// Checks the directory until it is displaced, or until the report's receiver is dropped. Blocks.
     fn watch(dir: &Weak<Shared>, report: oneshot::Sender<DirDisplaced>) {
         // One check is not enough, because a network file system may fail briefly.
         let mut was_displaced = false;
         loop {
             std::thread::sleep(CHECK_INTERVAL);
-            let Some(dir) = dir.upgrade().filter(|_| !report.is_closed()).map(Self) else { return };
+            if report.is_closed() {
+                return;
+            }
+            let Some(dir) = dir.upgrade().map(Self) else { return };
             let is_displaced = dir.is_displaced();
             if was_displaced && is_displaced && !dir.0.has_deleted_files.load(Ordering::SeqCst) {
                 let _: Result<_, _> = report.send(DirDisplaced(dir.0.given.clone()));
