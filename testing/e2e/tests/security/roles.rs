@@ -322,9 +322,8 @@ async fn a_node_that_missed_the_first_user_lets_no_waiting_request_in() {
 
     let http = &cluster.http;
     let late = &cluster.nodes[2];
-    let client = connect(late.endpoint()).await.unwrap();
-    let read = prefix("k");
-    let write = PutRequest { key: "k".into(), ..Default::default() };
+    // A node that has not caught up refuses gRPC, but serves etcd's JSON gateway.
+    let call_etcd = |path| http.post(late.url(path), &json!({"key": "aw=="})).within(SOON).expect(400);
     let resume = async {
         let waiting = async || late.metric::<u64>(http, "muster_http_in_flight").await.filter(|count| *count >= 4);
         eventually("the requests wait for a leader", SOON, waiting).await;
@@ -333,11 +332,13 @@ async fn a_node_that_missed_the_first_user_lets_no_waiting_request_in() {
     let (_, _, read, write, ()) = tokio::join!(
         http.put(late.url("/kv/k?timeout=9s"), "").expect(401),
         http.get(late.url("/kv/k?consistency=linearizable&timeout=9s")).expect(401),
-        client.call_unary::<RangeResponse>(Method::Range, &read),
-        client.call_unary::<PutResponse>(Method::Put, &write),
+        call_etcd("/v3/kv/range"),
+        call_etcd("/v3/kv/put"),
         resume
     );
-    assert_eq!((read.unwrap_err(), write.unwrap_err()), (Status::EMPTY_USER, Status::EMPTY_USER));
+    for response in [read, write] {
+        assert!(response.text().contains(&*Status::EMPTY_USER.message), "{}", response.text());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
