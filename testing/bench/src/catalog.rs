@@ -2,6 +2,7 @@
 
 use crate::options::Options;
 use crate::report::Section;
+use crate::versus::floods::Role;
 use crate::{aging, background, gossip, history, machine, ring, versus};
 
 pub(crate) struct Benchmark {
@@ -34,13 +35,18 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
     },
     Benchmark {
         name: "versus/keys",
-        about: "Counts and a range delete with up to 4 million keys, compared with etcd",
+        about: "Counts and a range delete with a million keys, compared with etcd",
         measure: |options| block_on(versus::keys::measure(options)),
     },
     Benchmark {
         name: "versus/copies",
-        about: "A backup, a restore and a new node with 3 GB, compared with etcd",
-        measure: |options| block_on(versus::copies::measure(options)),
+        about: "A backup, a restore and a new node with 1 GB, compared with etcd",
+        measure: |options| block_on(versus::copies::measure(options, "large", 100_000, 10_000)),
+    },
+    Benchmark {
+        name: "versus/small-copies",
+        about: "The same with 500,000 small values",
+        measure: |options| block_on(versus::copies::measure(options, "small", 500_000, 100)),
     },
     Benchmark {
         name: "versus/failover",
@@ -60,7 +66,12 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
     Benchmark {
         name: "versus/floods",
         about: "A quiet client beside four kinds of flood, compared with etcd",
-        measure: |options| block_on(versus::floods::measure(options)),
+        measure: |options| block_on(versus::floods::measure(options, Role::Leader)),
+    },
+    Benchmark {
+        name: "versus/relayed",
+        about: "The same with floods of writes that a follower relays",
+        measure: |options| block_on(versus::floods::measure(options, Role::Follower)),
     },
     Benchmark {
         name: "versus/shares",
@@ -315,18 +326,11 @@ fn block_on(benchmark: impl Future<Output = Section>) -> Section {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::section_names;
 
     #[test]
     fn a_name_selects_a_benchmark_or_a_group() {
         assert_eq!(select(&["ring/join".into()]).unwrap().len(), 1);
         assert!(select(&["ring".into()]).unwrap().len() > 1);
         assert!(select(&["ring".into(), "rin".into()]).is_err());
-    }
-
-    #[test]
-    fn the_page_names_benchmarks_that_exist() {
-        let page = std::fs::read_to_string(crate::root().join("docs/benchmarks/README.md")).unwrap();
-        assert!(!select(&section_names(&page)).unwrap().is_empty());
     }
 }

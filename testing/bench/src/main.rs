@@ -15,13 +15,13 @@ mod gossip;
 mod history;
 mod machine;
 mod options;
+mod page;
 mod report;
 mod requests;
 mod ring;
 mod statistics;
 #[cfg(feature = "storage")]
 mod storage;
-mod summary;
 mod versus;
 mod workload;
 
@@ -56,10 +56,10 @@ enum Command {
         #[command(flatten)]
         options: Options,
     },
-    /// Run the benchmarks of docs/benchmarks/README.md, and replace their sections there
+    /// Run the benchmarks of docs/benchmarks/README.md, and update that page and testing/bench/results
     Page(Options),
-    /// Redraw the first chart of docs/benchmarks/README.md from the tables on that page
-    Chart,
+    /// Copy the figures from testing/bench/results into the tables of docs/benchmarks/README.md
+    Tables,
     /// A child process of `gossip/deaths` and `gossip/accuracy`
     #[command(hide = true)]
     Agent(agent::Flags),
@@ -86,13 +86,11 @@ fn execute(command: Command) -> Result<(), Box<dyn Error>> {
         Command::List => BENCHMARKS.iter().for_each(|benchmark| println!("{:20}{}", benchmark.name, benchmark.about)),
         Command::Run { names, options } => run(&catalog::select(&names)?, &options, &target().join("bench"))?,
         Command::Page(options) => {
-            let page = page_directory();
-            let names = report::section_names(&fs::read_to_string(page.join(report::FILE))?);
-            let directory = if options.quick { target().join("bench") } else { page };
-            run(&catalog::select(&names)?, &options, &directory)?;
-            redraw_summary()?;
+            let directory = if options.quick { target().join("bench") } else { results_directory() };
+            run(&catalog::select(&page::benchmarks())?, &options, &directory)?;
+            update_page()?;
         }
-        Command::Chart => redraw_summary()?,
+        Command::Tables => update_page()?,
         Command::Agent(flags) => agent::run(flags)?,
         Command::Fleet(flags) => {
             tokio::runtime::Builder::new_current_thread()
@@ -134,25 +132,33 @@ fn run(benchmarks: &[&Benchmark], options: &Options, default_directory: &Path) -
     Ok(())
 }
 
-/// Builds the servers. The harness finds them by `MUSTER_BIN_DIR`, which a running process cannot safely set.
+/// Builds the servers as `docker/Dockerfile` does. The harness finds them by `MUSTER_BIN_DIR`, which a running process
+/// cannot safely set.
 fn restart_with_release_binaries() -> Result<(), Box<dyn Error>> {
-    let build = "build --locked --release -p muster-node -p muster-registry -p muster-cli";
-    eprintln!("MUSTER_BIN_DIR is not set: running `cargo {build}`");
-    if !process::Command::new("cargo").current_dir(root()).args(build.split(' ')).status()?.success() {
+    let host = format!("{}-unknown-linux-gnu", env::consts::ARCH);
+    let build = format!("build --release --locked --target {host} -p muster-node -p muster-registry -p muster-cli");
+    eprintln!("MUSTER_BIN_DIR is not set: running `cargo {build}` with static linking");
+    let mut cargo = process::Command::new("cargo");
+    cargo.current_dir(root()).args(build.split(' ')).env("RUSTFLAGS", "-C target-feature=+crt-static");
+    if !cargo.status()?.success() {
         return Err("the servers could not be built".into());
     }
     let mut this_program = process::Command::new(env::current_exe()?);
-    this_program.args(env::args_os().skip(1)).env("MUSTER_BIN_DIR", target().join("release"));
+    this_program.args(env::args_os().skip(1)).env("MUSTER_BIN_DIR", target().join(host).join("release"));
     Err(this_program.exec().into())
 }
 
-fn redraw_summary() -> std::io::Result<()> {
-    let page = fs::read_to_string(page_directory().join(report::FILE))?;
-    fs::write(page_directory().join(summary::FILE), summary::draw(&page))
+fn update_page() -> Result<(), Box<dyn Error>> {
+    let results = fs::read_to_string(results_directory().join(report::FILE))?;
+    Ok(fs::write(page_file(), page::update(&fs::read_to_string(page_file())?, &results)?)?)
 }
 
-fn page_directory() -> PathBuf {
-    root().join("docs/benchmarks")
+fn page_file() -> PathBuf {
+    root().join("docs/benchmarks/README.md")
+}
+
+fn results_directory() -> PathBuf {
+    root().join("testing/bench/results")
 }
 
 fn root() -> &'static Path {

@@ -75,13 +75,8 @@ impl Section {
     }
 }
 
-/// The benchmarks that have a section in a page.
-pub(crate) fn section_names(page: &str) -> Vec<String> {
-    page.lines().filter_map(|line| line.strip_prefix("<!-- end of ")?.strip_suffix(" -->")).map(str::to_owned).collect()
-}
-
 /// Appends the section if the page lacks it.
-fn replace_section(page: &str, name: &str, text: &str) -> String {
+pub(crate) fn replace_section(page: &str, name: &str, text: &str) -> String {
     let begin = format!("<!-- {name} -->\n");
     let end = format!("<!-- end of {name} -->\n");
     match (page.split_once(&begin), page.split_once(&end)) {
@@ -135,7 +130,6 @@ mod tests {
     fn a_section_is_replaced_and_other_text_stays() {
         let page = replace_section("head\n", "a", "old\n") + "prose\n";
         let page = replace_section(&page, "b", "other\n");
-        assert_eq!(section_names(&page), ["a", "b"]);
         assert_eq!(replace_section(&page, "a", "new\n"), page.replace("old", "new"));
     }
 }

@@ -29,9 +29,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 const ROWS: [&str; 4] =
     ["backup", "floor: copying the backup with an fsync", "restore", "a new node receives the data"];
 
-pub(crate) async fn measure(options: &Options) -> Section {
-    let keys = options.keys(300_000);
-    let value_size = options.value_size(10_000);
+pub(crate) async fn measure(options: &Options, kind: &str, keys: u64, value_size: usize) -> Section {
+    let keys = options.keys(keys);
+    let value_size = options.value_size(value_size);
     let rounds = options.rounds(3);
     let mut comparison = Comparison::start(options, &[System::Grpc, System::Etcd], 1).await;
     for store in &comparison.stores {
@@ -52,7 +52,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
     comparison.results.rows.extend(rows);
     comparison.add_memory();
 
-    let mut section = Section::new("Backups and new nodes");
+    let mut section = Section::new(&format!("Backups and new nodes with {kind} values"));
     section.note(format!(
         "One node holds {} keys of {} bytes. `muster backup` verifies the file's checksum, whereas `etcdctl snapshot \
          save` leaves that to the restore. The new node is a learner. Muster's is timed until it serves the newest \

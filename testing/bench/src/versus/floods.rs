@@ -27,7 +27,14 @@ const TXN_PUTS: u64 = 128;
 /// Encoded requests, which the connections of a flood share.
 type Requests = Arc<[Vec<u8>]>;
 
-pub(crate) async fn measure(options: &Options) -> Section {
+/// The node that is flooded.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Role {
+    Leader,
+    Follower,
+}
+
+pub(crate) async fn measure(options: &Options, role: Role) -> Section {
     let keys = options.keys(51_200);
     let rounds = options.rounds(3);
     let duration = options.duration(9);
@@ -46,14 +53,14 @@ pub(crate) async fn measure(options: &Options) -> Section {
         ("listings", 64, vec![listing].into()),
     ];
 
+    let (node, victim, floods) = match role {
+        Role::Leader => (0, "the leader", &floods[..]),
+        // A listing would not reach the leader.
+        Role::Follower => (1, "a follower", &floods[..3]),
+    };
+
     let mut results = Results::default();
-    let cases = [("", 0), (" through a follower", 1)].into_iter().flat_map(|(way, node)| {
-        // A listing does not reach the leader.
-        floods[..floods.len() - node]
-            .iter()
-            .map(move |(title, count, requests)| (format!("{title}{way}"), node, count, requests))
-    });
-    for (title, node, connections, requests) in cases.filter(|(title, ..)| options.selects(title)) {
+    for (title, connections, requests) in floods.iter().filter(|(title, ..)| options.selects(title)) {
         let round = async |store: &Store| -> Vec<Figure> {
             let addresses = store.addresses().await;
             let leader = addresses[0];
@@ -79,9 +86,9 @@ pub(crate) async fn measure(options: &Options) -> Section {
         results.append(compare_new_stores(options, 3, rounds, round).await);
     }
 
-    let mut section = Section::new("One client floods the cluster");
+    let mut section = Section::new(&format!("One client floods {victim}"));
     section.note(format!(
-        "Three nodes hold {} keys. One address floods the leader or a follower through etcd's JSON API: with puts of 256 bytes on \
+        "Three nodes hold {} keys. One address floods {victim} through etcd's JSON API: with puts of 256 bytes on \
          1,024 connections, transactions of 128 such puts on 256, puts of 700 kB on 32, or listings of all keys on 64. \
          A quiet client at another address uses the leader. It alternates a put and a linearizable read, with pauses of 25 ms, and keeps \
          a lease of 5 s. Relative times are multiples of its median without a flood. Rounds: {rounds} of {duration:?}.",

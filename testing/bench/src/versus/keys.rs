@@ -1,4 +1,4 @@
-//! Counts and a range delete, with up to millions of small keys.
+//! Counts and a range delete, with a million small keys.
 //!
 //! The delete uses up the data, so each measurement fills a new store. Only one store runs at a time.
 
@@ -12,77 +12,47 @@ use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Method};
 use tokio::time::sleep;
 
-use super::{Results, Sample, Store, Unit, compare_new_stores};
-use crate::chart::{Chart, Line};
+use super::{Sample, Store, Unit, compare_new_stores};
 use crate::options::Options;
 use crate::report::{Section, count};
 use crate::requests::{CLIENTS, PREFIX, SHUFFLE, key_name, random_value};
-use crate::statistics::median;
 
-const SIZES: [u64; 3] = [100_000, 1_000_000, 4_000_000];
 const LATER_WRITES: u64 = 10_000;
 
-/// The title and the unit of each sample that [`measure_store`] returns, and the file of its chart.
-const ROWS: [(&str, Unit, Option<&str>); 7] = [
-    ("count of all keys", Unit::Milliseconds, Some("keys-count.svg")),
-    ("first page of 500", Unit::Milliseconds, None),
-    ("count, 10,000 writes ago", Unit::Milliseconds, None),
-    ("first page, 10,000 writes ago", Unit::Milliseconds, Some("keys-page.svg")),
-    ("longest stall while all keys are deleted", Unit::Milliseconds, Some("keys-delete.svg")),
-    ("count after the delete", Unit::Milliseconds, None),
-    ("peak resident memory", Unit::Mebibytes, None),
+/// The title and the unit of each sample that [`measure_store`] returns.
+const ROWS: [(&str, Unit); 7] = [
+    ("count of all keys", Unit::Milliseconds),
+    ("first page of 500", Unit::Milliseconds),
+    ("count, 10,000 writes ago", Unit::Milliseconds),
+    ("first page, 10,000 writes ago", Unit::Milliseconds),
+    ("longest stall while all keys are deleted", Unit::Milliseconds),
+    ("count after the delete", Unit::Milliseconds),
+    ("peak resident memory", Unit::Mebibytes),
 ];
 
 pub(crate) async fn measure(options: &Options) -> Section {
-    let rounds = options.rounds(3);
+    let keys = options.keys(1_000_000);
     let value_size = options.value_size(100);
-    let mut sizes = SIZES.map(|keys| options.keys(keys)).to_vec();
-    sizes.dedup();
-    let mut section = Section::new("Counting and deleting many keys");
-    section.note(format!(
-        "One node gets keys with values of {value_size} bytes, in shuffled order, and then rests for 3 s. A page \
-         includes the count of the whole range. A third of the 10,000 later writes create a key, a third overwrite \
-         one, and a third delete one. Finally, one call deletes all keys while other writes continue. \
-         Rounds: {rounds}, each with a new store."
-    ));
-    let mut by_size = Vec::new();
-    for keys in sizes {
-        let results = compare(options, rounds, keys, value_size).await;
-        section.note(format!("With {} keys:", count(keys)));
-        results.report(&mut section);
-        by_size.push((keys, results));
-    }
-    for (row, (title, _, file)) in ROWS.into_iter().enumerate() {
-        if let Some(file) = file {
-            let lines = lines_by_size(&by_size, row);
-            section.chart(Chart { file, title: title.to_owned(), axes: ["keys", "ms"], logarithmic: true, lines });
-        }
-    }
-    section
-}
-
-async fn compare(options: &Options, rounds: u64, keys: u64, value_size: usize) -> Results {
+    let rounds = options.rounds(3);
     let measure = async |store: &Store| {
         let pairs = (0..keys).map(|number| (key_name(number * SHUFFLE % keys), random_value(value_size)));
         put_all(&store.connect().await, pairs).await;
         sleep(options.duration(3)).await;
         let samples = measure_store(store, keys, value_size).await;
-        ROWS.into_iter().zip(samples).map(|((title, unit, _), sample)| (title.to_owned(), unit, sample)).collect()
+        ROWS.into_iter().zip(samples).map(|((title, unit), sample)| (title.to_owned(), unit, sample)).collect()
     };
-    compare_new_stores(options, 1, rounds, measure).await
-}
+    let results = compare_new_stores(options, 1, rounds, measure).await;
 
-fn lines_by_size(by_size: &[(u64, Results)], row: usize) -> Vec<Line> {
-    let mut lines = Vec::new();
-    for (column, name) in by_size[0].1.names.iter().enumerate() {
-        let mut points = Vec::new();
-        for (keys, results) in by_size {
-            let values = Vec::from_iter(results.rows[row].samples[column].iter().map(|sample| sample.value));
-            points.push((*keys as f64, median(&values)));
-        }
-        lines.push(Line::new(name, points, column > 0));
-    }
-    lines
+    let mut section = Section::new("Counting and deleting many keys");
+    section.note(format!(
+        "One node gets {} keys with values of {value_size} bytes, in shuffled order, and then rests for 3 s. A page \
+         includes the count of the whole range. A third of the 10,000 later writes create a key, a third overwrite \
+         one, and a third delete one. Finally, one call deletes all keys while other writes continue. \
+         Rounds: {rounds}, each with a new store.",
+        count(keys)
+    ));
+    results.report(&mut section);
+    section
 }
 
 async fn measure_store(store: &Store, keys: u64, value_size: usize) -> [Sample; ROWS.len()] {

@@ -37,7 +37,7 @@ struct Fleet {
 pub(crate) async fn measure(options: &Options) -> Section {
     let clients = options.clients(10_000) / PROCESSES * PROCESSES;
     let changes = options.keys(500_000);
-    let rounds = options.rounds(1);
+    let rounds = options.rounds(3);
     let results =
         compare_owned_stores(options, 3, rounds, async |store| run(store, clients, changes, options).await).await;
 
