@@ -68,8 +68,7 @@ impl Report<'_> {
     }
 
     fn check_archive_lag(&mut self, archive: &ArchiveStatus, evidence: &Evidence) {
-        // An archive with an error must not be described as complete.
-        let Some(lag_ms) = archive.lag_ms.filter(|lag_ms| *lag_ms > 0 || archive.error.is_none()) else { return };
+        let Some(lag_ms) = archive.lag_ms else { return };
         let location = &archive.location;
         let lag = format_age(Duration::from_millis(lag_ms.next_multiple_of(1_000)));
         let mut what = match lag_ms {
@@ -83,7 +82,7 @@ impl Report<'_> {
         }
         if lag_ms > archive.upload_interval_ms.unwrap_or_default() + MAX_EXTRA_LAG_MS {
             self.add(Code::ARCHIVE_BEHIND.warning(what, if archive.error.is_some() { "" } else { ADVICE }));
-        } else {
+        } else if archive.error.is_none() {
             self.add(Code::ARCHIVE_CURRENT.note(what, ""));
         }
     }

@@ -659,6 +659,18 @@ fn a_transfer_is_advised_unless_the_followers_lack_access_too() {
 }
 
 #[test]
+fn an_archive_that_fails_is_not_current() {
+    for (error, expected) in [(None, Code::ARCHIVE_CURRENT), (Some("failed"), Code::ARCHIVE_FAILING)] {
+        let mut evidence = well();
+        let archive = ArchiveStatus { lag_ms: Some(500), error: error.map(Into::into), ..Default::default() };
+        change(&mut evidence, 1, |status| status.archive = Some(archive));
+        let codes = diagnose(&evidence).into_iter().map(|finding| finding.code);
+        let codes = codes.filter(|code| [Code::ARCHIVE_CURRENT, Code::ARCHIVE_FAILING].contains(code));
+        assert_eq!(Vec::from_iter(codes), [expected]);
+    }
+}
+
+#[test]
 fn a_peer_that_declines_has_answered() {
     let mut evidence = well();
     let decline = |status: &mut Status| {
