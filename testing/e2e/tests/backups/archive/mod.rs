@@ -4,6 +4,7 @@
 mod alerts;
 mod copies;
 mod network;
+mod releases;
 mod upkeep;
 
 use std::fs;
@@ -17,14 +18,11 @@ use muster_e2e::cluster::{SOON, own_loopback};
 use muster_e2e::figures::figure;
 use muster_e2e::s3::{self, S3Server};
 use muster_e2e::tap::Tap;
-use muster_e2e::{Cluster, Plan, TestDir, binaries, directory, eventually};
+use muster_e2e::{Cluster, Plan, binaries, eventually};
 use tokio::time::sleep;
 
 use crate::backups::from_4_3::FILES_OF_4_3;
 use crate::disks::healing::files;
-
-/// An archive of each release from 5.0 on. Never change one; `UPDATE=1` adds an archive for a new release.
-const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/archives");
 
 /// A cluster with an archive.
 struct Archived {
@@ -203,58 +201,6 @@ async fn minio_restores_any_point() {
 #[ignore = "needs Garage"]
 async fn garage_restores_any_point() {
     survives_a_failover_and_the_loss_of_all_disks(Some(&S3Server::garage().await)).await;
-}
-
-/// Writes an archive with both keyspaces, a large value, and leases in the snapshot and in the log.
-async fn write_fixture(dir: &Path) {
-    let mut it = Archived::secured().await;
-    it.put("large", &"x".repeat(5_000)).await;
-    for command in ["ring put cart apples", "put leased kept --ttl 1h", "put old/1 a", "put old/2 b", "put color red"] {
-        it.run(command).await.exits(0);
-    }
-    // Begin a new timeline, whose snapshot has these writes.
-    it.cluster.nodes[0].stop().await;
-    fs::remove_dir_all(&it.url).and_then(|()| fs::create_dir(&it.url)).unwrap();
-    it.cluster.nodes[0].start().await;
-    it.wait_for_log("archived a snapshot").await;
-    for command in ["put color blue", "del --prefix old/", "put brief gone --ttl 2s"] {
-        it.run(command).await.exits(0);
-    }
-    eventually("the expiry", SOON, async || it.run("get brief").await.status.filter(|status| *status == 3)).await;
-    it.cluster.nodes[0].stop().await;
-    directory::copy(Path::new(&it.url), dir).unwrap();
-    fs::copy(it.cluster.directory("secret"), dir.join("secret")).unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_archives_of_all_releases_are_restored() {
-    let release = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"));
-    let scratch = TestDir::new("archive");
-    let is_kept = std::env::var_os("UPDATE").is_some();
-    let current = if is_kept { Path::new(FIXTURES) } else { scratch.path() }.join(release);
-    if !current.exists() {
-        write_fixture(&current).await;
-    }
-    let kept = fs::read_dir(FIXTURES).into_iter().flatten().map(|entry| entry.unwrap().path());
-    for fixture in kept.chain([current]) {
-        let mut it = Archived::new(Plan::new(1).without_registry(), None);
-        it.url = fixture.display().to_string();
-        assert!(it.restore("").await.exits(1).err.contains("is encrypted; pass --secret"));
-        it.set("MUSTER_SECRET", &format!("{}/secret", it.url));
-        let log = it.offline("archive log URL").await.exits(0).out;
-        let changes = Vec::from_iter(log.lines().map(|line| line.split_once('\t').unwrap().1.replace('\t', " ")));
-        let expected = "7 root put color, 8 root delete old/1, 8 root delete old/2, 9 root put brief, \
-                        10 (lease expired) delete brief";
-        assert_eq!(changes.join(", "), expected);
-        assert_eq!(it.offline("archive log URL --prefix old/").await.out.lines().count(), 2);
-
-        assert!(it.restore("--isolated").await.exits(0).out.contains("keys of /kv: 3, of the ring: 1; leases: 1"));
-        it.cluster.nodes[0].start().await;
-        for (command, value) in [("get color", "blue"), ("get large", &"x".repeat(5_000)), ("ring get cart", "apples")]
-        {
-            assert_eq!(it.run(command).await.exits(0).out, value);
-        }
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
