@@ -53,7 +53,6 @@ const TABLES: &[(&str, &[Excerpt])] = &[
     ]),
     ("large", &[
         ("writes of new keys", "versus/large", "new keys: writes"),
-        ("the slowest of them", "versus/large", "new keys: slowest write"),
         ("bytes written to disk for each byte", "versus/large", "new keys: disk bytes for each byte"),
         ("overwrites", "versus/large", "overwrites: writes"),
         ("linearizable reads", "versus/large", "linearizable reads"),

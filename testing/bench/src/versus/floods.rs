@@ -53,10 +53,10 @@ pub(crate) async fn measure(options: &Options, role: Role) -> Section {
         ("listings", 64, vec![listing].into()),
     ];
 
-    let (node, victim, floods) = match role {
-        Role::Leader => (0, "the leader", &floods[..]),
+    let (node, victim, floods, or_listings) = match role {
+        Role::Leader => (0, "the leader", &floods[..], ", or listings of all keys on 64"),
         // A listing would not reach the leader.
-        Role::Follower => (1, "a follower", &floods[..3]),
+        Role::Follower => (1, "a follower", &floods[..3], ""),
     };
 
     let mut results = Results::default();
@@ -89,7 +89,7 @@ pub(crate) async fn measure(options: &Options, role: Role) -> Section {
     let mut section = Section::new(&format!("One client floods {victim}"));
     section.note(format!(
         "Three nodes hold {} keys. One address floods {victim} through etcd's JSON API: with puts of 256 bytes on \
-         1,024 connections, transactions of 128 such puts on 256, puts of 700 kB on 32, or listings of all keys on 64. \
+         1,024 connections, transactions of 128 such puts on 256, puts of 700 kB on 32{or_listings}. \
          A quiet client at another address uses the leader. It alternates a put and a linearizable read, with pauses of 25 ms, and keeps \
          a lease of 5 s. Relative times are multiples of its median without a flood. Rounds: {rounds} of {duration:?}.",
         count(keys)
