@@ -197,6 +197,21 @@ fn an_old_leader_that_nobody_can_replace_advises_a_recovery() {
     assert!(story.contains("recovered as advised"), "{story}");
 }
 
+/// If the missing voter returned with a conflicting log, the advised recovery would lose all that the leader had committed.
+#[test]
+fn an_old_leader_steps_down_although_it_has_no_successor() {
+    let mut it = Rollback::with_lasting_voters(1, 3);
+    let leader = it.cluster.leader().unwrap();
+    it.partition(&[(leader + 1) % 3]);
+    run_for(&mut it.cluster, 3_000);
+    it.cluster.inspect(leader, |it| it.guard.handle_newer_incarnation(1, 0));
+    run_for(&mut it.cluster, 3_000);
+    assert!(!ask(&it.cluster, leader, put("late")).wait(&mut it.cluster).is_acked());
+    it.partition(&[]);
+    let story = it.finish().unwrap_or_else(|story| panic!("{story}"));
+    assert!(story.contains("healed itself"), "{story}");
+}
+
 #[test]
 fn a_random_failover_leaves_equal_replicas() {
     run_with_failovers(1).unwrap_or_else(|story| panic!("{story}"));

@@ -235,10 +235,11 @@ impl VoteGuard {
             self.handle_lineage_error(leader, error);
         }
         match self.apply_input(Input::Responses(&round)).disqualification {
-            Some(Disqualification::RolledBack(_)) => self.give_up_leadership().await,
-            Some(Disqualification::Diverged(_)) => {
+            Some(Disqualification::RolledBack(_) | Disqualification::Diverged(_)) => {
+                // Step down even if the others cannot elect a successor. If that is because their logs conflict, they
+                // advise a recovery, which may lose every write that this node would commit meanwhile.
                 let Context { view, transfer, .. } = &self.context;
-                let _: Result<_, _> = transfer.step_down(None, view.term(), "its log has diverged").await;
+                let _: Result<_, _> = transfer.step_down(None, view.term(), "its log cannot be trusted").await;
             }
             Some(Disqualification::Duplicate(_)) => {
                 self.give_up_leadership().await;
