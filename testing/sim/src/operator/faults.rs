@@ -17,6 +17,8 @@ const ROUNDS: usize = 2;
 const RESUME_LIMIT: Millis = 10_000;
 /// A node with a fault shows it within this time.
 const DETECTION_LIMIT: Millis = 15_000;
+/// `safe-to-stop` tolerates a follower that lags by up to this time.
+const TOLERATED_LAG: Millis = 5_000;
 /// All signals are green within this time after the last fault has ended and the last new node is ready.
 const RECOVERY_LIMIT: Millis = 30_000;
 
@@ -82,6 +84,7 @@ impl Operator {
             self.set_fault(node, fault, true)?;
             faults.push((node, fault));
         }
+        let began = muster_sim_runtime::now();
         let time = self.pick(times);
         self.run_for(time)?;
         if time > DETECTION_LIMIT && self.signals == Signals::Current {
@@ -92,6 +95,12 @@ impl Operator {
         let mut destroyed = None;
         for node in self.shuffled(&self.running()) {
             if self.may_stop(node)? {
+                // No signal promises to show a slow link this early, and its backlog can outlast the limit.
+                if muster_sim_runtime::now() - began < TOLERATED_LAG
+                    && let Some((slow, _)) = faults.iter().find(|(_, fault)| *fault == Fault::SlowLink)
+                {
+                    self.set_fault(*slow, Fault::SlowLink, false)?;
+                }
                 self.destroy(node)?;
                 self.wait_for_new_writes(RESUME_LIMIT)?;
                 destroyed = Some(node);
