@@ -38,7 +38,7 @@ async fn write_fixture(dir: &Path) {
     let mut it = Archived::new(Plan::new(1), None);
     it.offline(&format!("secret new {dir}/secret")).await.exits(0);
     it.set("MUSTER_SECRET", &format!("{dir}/secret"));
-    it.cluster.registry.process.set_env("MUSTER_SECRET", &format!("{dir}/secret"));
+    it.cluster.registry.process.set_env("MUSTER_SECRET", format!("{dir}/secret"));
     it.cluster.registry.start().await;
     it.cluster.nodes[0].start().await;
     it.wait_for_log("archived a snapshot").await;
@@ -95,7 +95,7 @@ async fn check_data_directories(fixture: &str) {
     system("tar", &["--no-same-owner", "-xzf", &packed, "-C", node.to_str().unwrap()]).await.exits(0);
     directory::replace(Path::new(&format!("{fixture}/registry")), &registry).unwrap();
     it.set("MUSTER_SECRET", &format!("{fixture}/secret"));
-    it.cluster.registry.process.set_env("MUSTER_SECRET", &format!("{fixture}/secret"));
+    it.cluster.registry.process.set_env("MUSTER_SECRET", format!("{fixture}/secret"));
 
     // The registry knows the cluster before the node can tell it.
     it.cluster.registry.start().await;
