@@ -87,7 +87,7 @@ pub fn any_cgroup_limit() -> Option<u64> {
 }
 
 /// Scales an amount for 1 GiB in proportion to the memory limit, or to the machine's memory if that is less. The
-/// first [`BASE_MEMORY_BYTES`] do not count, so 128 MiB get a fifteenth.
+/// first `BASE_MEMORY_BYTES` do not count, so 128 MiB get a fifteenth.
 pub fn scale_to_all_memory(per_gib: usize) -> usize {
     let machine = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
         let kib = text.strip_prefix("MemTotal:")?.split_whitespace().next()?;
