@@ -120,7 +120,7 @@ pub(super) async fn start(
     TestNode { replication, cluster_id: belongs, _gossip: gossip, _dir: dir }
 }
 
-/// Starts the node with an empty disk, and bootstraps a single-node cluster.
+/// Starts the node with an empty disk, bootstraps a single-node cluster, and waits until it accepts writes.
 pub(super) async fn bootstrap(others: impl IntoIterator<Item = Uuid>, election_timeout: Duration) -> TestNode {
     let dir = TempDir::new().unwrap();
     let storage = storage(&dir);
@@ -131,6 +131,9 @@ pub(super) async fn bootstrap(others: impl IntoIterator<Item = Uuid>, election_t
     let mut progress = storage.state().subscribe_progress();
     let led = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index > 0));
     timeout(DEADLINE, led).await.unwrap().unwrap();
+    // Another task publishes the leader, possibly after that entry is applied. Until then, the proposer refuses writes.
+    let mut leadership = node.view.subscribe_leadership();
+    timeout(DEADLINE, leadership.wait_for(|now| now.leader == Some(id(1)))).await.unwrap().unwrap();
     node
 }
 
