@@ -130,6 +130,15 @@ fn the_only_voter_looks_for_its_former_peers_before_it_leads() {
     until(cluster, "a leader", |cluster| cluster.leader());
 }
 
+#[test]
+fn the_only_voter_advises_a_recovery_if_its_disk_proves_to_be_old() {
+    let cluster = &mut start_with_learners(1, 1);
+    cluster.inspect(0, |it| it.guard.handle_newer_incarnation(1, 0));
+    run_for(cluster, 3_000);
+    assert!(!can_write(cluster, 0));
+    assert_eq!(cluster.inspect(0, |it| it.view.needs_recovery()), Some(true));
+}
+
 /// The learner n3 follows n1 in term 2. Then n0 forgets that election, and n0 and n2 elect another leader of term 2.
 #[test]
 fn a_node_that_meets_a_second_leader_of_its_term_forces_an_election() {
