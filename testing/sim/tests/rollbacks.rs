@@ -212,6 +212,46 @@ fn an_old_leader_steps_down_although_it_has_no_successor() {
     assert!(story.contains("healed itself"), "{story}");
 }
 
+/// Gives the leader a duplicate for 15 s. Checks that it accepts writes, and that `other` advises no recovery meanwhile.
+fn lead_beside_duplicate(cluster: &mut Cluster, leader: usize, other: usize) {
+    for _ in 0..15 {
+        cluster.inspect(leader, |it| it.guard.handle_duplicate_id("a test".to_owned()));
+        run_for(cluster, 1_000);
+        assert!(ask(cluster, leader, put("kept")).wait(cluster).is_acked());
+        assert_eq!(cluster.inspect(other, |it| it.view.needs_recovery()), Some(false));
+    }
+}
+
+/// The leader cannot tell `a` that it has diverged until the duplicate is gone.
+#[test]
+fn a_conflicting_log_advises_no_recovery_while_a_leader_with_a_duplicate_commits() {
+    let (mut it, [a, b, c]) = use_a_term_twice();
+    let leader = if it.cluster.leader() == Some(b) { c } else { b };
+    it.transfer_to(leader);
+    run_for(&mut it.cluster, 500);
+    lead_beside_duplicate(&mut it.cluster, leader, a);
+    it.partition(&[]);
+    lead_beside_duplicate(&mut it.cluster, leader, a);
+    assert_one_diverged(it.finish_after_lost_writes());
+}
+
+#[test]
+fn an_old_disk_advises_no_recovery_while_a_leader_with_a_duplicate_commits() {
+    let mut it = Rollback::with_lasting_voters(1, 3);
+    let leader = it.cluster.leader().unwrap();
+    let old = (leader + 1) % 3;
+    it.copy_after(0, old);
+    run_for(&mut it.cluster, 3_000);
+    it.cluster.stop(old, true);
+    run_for(&mut it.cluster, 3_000);
+    it.cluster.inspect(leader, |it| it.guard.handle_duplicate_id("a test".to_owned()));
+    it.cluster.roll_back_disk(old);
+    it.start_after(0, old);
+    lead_beside_duplicate(&mut it.cluster, leader, old);
+    let story = it.finish().unwrap_or_else(|story| panic!("{story}"));
+    assert!(story.contains("healed itself"), "{story}");
+}
+
 #[test]
 fn a_random_failover_leaves_equal_replicas() {
     run_with_failovers(1).unwrap_or_else(|story| panic!("{story}"));

@@ -191,10 +191,16 @@ pub(super) fn is_record_superseded(record: &PeerRecord, last_log_term: u64, vote
     record.mark.term < last_log_term && unknown_voters * 2 <= record.voters.len()
 }
 
-/// Returns the voters that report themselves as disqualified.
+/// Whether a voter counts toward a quorum that can commit. A leader with a duplicate id does not vote, but keeps
+/// committing until it has a successor. Advising a recovery meanwhile could lose those writes.
+fn is_eligible(record: &PeerRecord) -> bool {
+    record.votes || record.leads
+}
+
+/// Returns the voters that report themselves as disqualified, and do not lead.
 pub(super) fn find_disqualified_voters(round: &RecallRound) -> BTreeSet<Uuid> {
     let voters = round.latest_voters();
-    let barred = round.responses.iter().filter(|(id, record)| !record.votes && voters.contains(id));
+    let barred = round.responses.iter().filter(|(id, record)| !is_eligible(record) && voters.contains(id));
     barred.map(|(id, _)| *id).collect()
 }
 
@@ -214,7 +220,8 @@ pub(super) fn is_deadlocked(round: &RecallRound, own: &PeerRecord) -> bool {
     // Assume the best about a voter that has not responded.
     let unknown = PeerRecord { votes: true, ..PeerRecord::default() };
     let record_of = |id: &Uuid| if *id == round.me { own } else { round.responses.get(id).unwrap_or(&unknown) };
-    let eligible = Vec::from_iter(voters.iter().map(|id| (id, record_of(id))).filter(|(_, record)| record.votes));
+    let eligible =
+        Vec::from_iter(voters.iter().map(|id| (id, record_of(id))).filter(|(_, record)| is_eligible(record)));
     let is_viable = |(id, candidate): &(&Uuid, &PeerRecord)| {
         let is_up_to_date =
             |voter: &PeerRecord| candidate.last_entry.is_none() || candidate.last_entry >= voter.last_entry;
