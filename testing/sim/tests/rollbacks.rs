@@ -252,6 +252,28 @@ fn an_old_disk_advises_no_recovery_while_a_leader_with_a_duplicate_commits() {
     assert!(story.contains("healed itself"), "{story}");
 }
 
+/// There is no leader meanwhile, but stopping the duplicate is enough to elect one.
+#[test]
+fn an_old_disk_advises_no_recovery_while_another_voter_only_has_a_duplicate() {
+    let mut it = Rollback::with_lasting_voters(1, 3);
+    let old = it.cluster.leader().unwrap();
+    let report_duplicate = |cluster: &Cluster| {
+        cluster.inspect((old + 1) % 3, |it| it.guard.handle_duplicate_id("a test".to_owned()));
+    };
+    it.copy_after(0, old);
+    run_for(&mut it.cluster, 3_000);
+    report_duplicate(&it.cluster);
+    it.restart(old, true);
+    for _ in 0..15 {
+        report_duplicate(&it.cluster);
+        run_for(&mut it.cluster, 1_000);
+        assert_eq!(it.cluster.inspect(old, |it| it.view.needs_recovery()), Some(false));
+    }
+    assert_eq!(it.cluster.leader(), None);
+    let story = it.finish().unwrap_or_else(|story| panic!("{story}"));
+    assert!(story.contains("healed itself"), "{story}");
+}
+
 #[test]
 fn a_random_failover_leaves_equal_replicas() {
     run_with_failovers(1).unwrap_or_else(|story| panic!("{story}"));

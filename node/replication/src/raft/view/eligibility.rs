@@ -32,7 +32,7 @@ pub struct Eligibility {
     pub(in crate::raft) newer_voters: Option<BTreeSet<Uuid>>,
     /// The log index of this node's own membership when `newer_voters` was determined.
     pub(in crate::raft) membership_index: Option<u64>,
-    /// Whether too few voters remain for a quorum without this node and the `disqualified_voters`.
+    /// Whether too few voters remain for a quorum without this node and the voters that need a rebuild.
     pub(in crate::raft) too_few_eligible_voters: bool,
     /// Whether the logs of the eligible voters conflict in such a way that no leader can commit.
     pub(in crate::raft) is_deadlocked: bool,

@@ -337,6 +337,7 @@ impl VoteGuard {
             mark: self.witness.reported_state(id),
             acknowledged: matched.min(view.raft_metrics().committed_index),
             votes: voters.contains(&view.me()) && eligibility.disqualification.is_none(),
+            has_duplicate_id: eligibility.has_duplicate_id(),
             confirmed: eligibility.may_vote,
             leads: view.is_active_leader(),
             membership_index: view.membership_index(),

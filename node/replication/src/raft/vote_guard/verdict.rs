@@ -191,25 +191,28 @@ pub(super) fn is_record_superseded(record: &PeerRecord, last_log_term: u64, vote
     record.mark.term < last_log_term && unknown_voters * 2 <= record.voters.len()
 }
 
-/// Whether a voter counts toward a quorum that can commit. A leader with a duplicate id does not vote, but keeps
-/// committing until it has a successor. Advising a recovery meanwhile could lose those writes.
+/// Whether a voter can be part of a quorum without a recovery. A voter with a duplicate id votes again once the
+/// duplicate has stopped, and may even be committing as the leader. A recovery could lose its writes for no reason.
 fn is_eligible(record: &PeerRecord) -> bool {
-    record.votes || record.leads
+    record.votes || record.has_duplicate_id
 }
 
-/// Returns the voters that report themselves as disqualified, and do not lead.
+/// Returns the voters that report themselves as disqualified.
 pub(super) fn find_disqualified_voters(round: &RecallRound) -> BTreeSet<Uuid> {
     let voters = round.latest_voters();
-    let barred = round.responses.iter().filter(|(id, record)| !is_eligible(record) && voters.contains(id));
+    let barred = round.responses.iter().filter(|(id, record)| !record.votes && voters.contains(id));
     barred.map(|(id, _)| *id).collect()
 }
 
-/// Whether too few voters are left to elect a leader without this node, the disqualified voters and the rebuilt voters.
+/// Whether too few [eligible](is_eligible) voters are left to elect a leader without this node and the rebuilt voters.
 pub(super) fn has_too_few_eligible_voters(round: &RecallRound) -> bool {
     let voters = round.latest_voters();
-    let barred = find_disqualified_voters(round);
-    let is_gone = |id: &Uuid| round.rebuilt.contains(id) && !round.responses.contains_key(id);
-    let able = voters.iter().filter(|id| **id != round.me && !barred.contains(id) && !is_gone(id)).count();
+    let can_elect = |id: &Uuid| match round.responses.get(id) {
+        Some(record) => is_eligible(record),
+        // A silent voter may return, unless it was rebuilt under a new id.
+        None => !round.rebuilt.contains(id),
+    };
+    let able = voters.iter().filter(|id| **id != round.me && can_elect(id)).count();
     !round.responses.is_empty() && able * 2 <= voters.len()
 }
 

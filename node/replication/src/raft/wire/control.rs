@@ -143,6 +143,8 @@ pub(crate) struct PeerRecord {
     pub(crate) acknowledged: u64,
     /// Whether the member is a voter and is not disqualified.
     pub(crate) votes: bool,
+    /// Whether the member is disqualified only because another process runs with its id.
+    pub(crate) has_duplicate_id: bool,
     /// Whether other nodes have confirmed that the member's own disk was not rolled back, so that the member may vote.
     pub(crate) confirmed: bool,
     /// Whether the member is the leader and has a quorum.
