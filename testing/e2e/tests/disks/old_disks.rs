@@ -215,7 +215,7 @@ async fn an_old_disk_of_the_bootstrap_node_does_not_fork_the_cluster() {
     }
     cluster.settled().await;
     put(&cluster, 0, "kept").await;
-    // Without a report of the node, nothing reveals the rollback, and the node only follows the new leader.
+    // Without a report from the node, nothing reveals the rollback, and the node only follows the new leader.
     eventually("the other nodes have stored the node's incarnation", SOON, async || {
         [1, 2].into_iter().all(|by| remembered(&cluster, by, before)[0] > 0).then_some(())
     })
