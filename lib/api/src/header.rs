@@ -13,6 +13,9 @@ pub const REPLACES: &str = "muster-replaces";
 /// The path of a request as the client has sent it. A node refuses a request whose path means something else, which
 /// happens if a proxy normalizes it.
 pub const PATH: &str = "muster-path";
+/// Marks a request that no web page has made, whatever its value: browsers do not let a page set a header that begins
+/// with `Sec-`. A server that needs no credentials accepts such a request under any host name.
+pub const CLIENT: &str = "sec-muster-client";
 /// The id of the leader, if the responding node knows it.
 pub const LEADER: &str = "muster-leader";
 /// The revision that the responding node had applied when it served the read.

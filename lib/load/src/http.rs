@@ -7,18 +7,20 @@ use crate::Response;
 
 /// The maximum size of the status line and headers, which normally take a few hundred bytes.
 const MAX_HEAD: usize = 64 << 10;
+/// Tells a node that no web page has made the request, so that it accepts any host name.
+const CLIENT: &str = "Sec-Muster-Client: 1\r\n";
 
 /// Replaces the content of `request` with a GET. Each line of `headers` ends with CRLF.
 pub fn encode_get_request(request: &mut Vec<u8>, target: impl Display, headers: &str) {
     request.clear();
     // Writing to a vector does not fail.
-    let _ = write!(request, "GET {target} HTTP/1.1\r\n{headers}\r\n");
+    let _ = write!(request, "GET {target} HTTP/1.1\r\n{headers}{CLIENT}\r\n");
 }
 
 /// Like [`encode_get_request`], but for a PUT with `body`.
 pub fn encode_put_request(request: &mut Vec<u8>, target: impl Display, headers: &str, body: &[u8]) {
     request.clear();
-    let _ = write!(request, "PUT {target} HTTP/1.1\r\n{headers}Content-Length: {}\r\n\r\n", body.len());
+    let _ = write!(request, "PUT {target} HTTP/1.1\r\n{headers}{CLIENT}Content-Length: {}\r\n\r\n", body.len());
     request.extend_from_slice(body);
 }
 

@@ -36,6 +36,9 @@ impl Client {
     /// `target` is the path with the query. The request is not retried, but if the node fails, the next request goes to
     /// another node.
     ///
+    /// The node takes the request for this client's own, and so does not protect it against DNS rebinding. A proxy that
+    /// browsers can reach must check the host name and the origin itself.
+    ///
     /// # Errors
     /// [`Error::Invalid`] for a malformed method, target or header, and [`Error::NoResponse`] if the node does not
     /// begin its response within the client's timeout.

@@ -482,8 +482,11 @@ impl Transport {
             append_query_param(&mut target, "timeout", format_args!("{}ms", wait.as_millis().max(1)));
         }
         let url = format!("{endpoint}{target}");
-        let mut call =
-            http.request(request.method.clone(), url).header(header::PATH, target).headers(request.headers.clone());
+        let mut call = http
+            .request(request.method.clone(), url)
+            .header(header::CLIENT, HeaderValue::from_static("1"))
+            .header(header::PATH, target)
+            .headers(request.headers.clone());
         if let Some(authorization) = &*self.authorization.lock().unwrap_or_else(PoisonError::into_inner) {
             call = call.header(AUTHORIZATION, authorization);
         }
