@@ -188,7 +188,7 @@ impl Replication {
         // Create the components, starting with the cluster view, on which all other components depend.
         let (eligibility, eligible) = watch::channel(Eligibility::default());
         let (activity, activity_seen) = watch::channel(Activity::Idle);
-        let contact = Arc::new(LeaderContact::new());
+        let contact = Arc::new(LeaderContact::new(options.timeouts.contact_gap()));
         let ancestry = Arc::new(Ancestry {
             configuration: storage.state().subscribe_configuration(),
             pending_settings: offline::read_pending_settings(&storage).unwrap_or_default(),

@@ -19,7 +19,6 @@ use muster_api::health::Check;
 use muster_replication::member_list::{NodeMetadata, Phase};
 use muster_replication::raft::health::ReplicaHealth;
 use muster_replication::raft::{AdminRefusal, Replication};
-use muster_replication::timeouts::CATCH_UP_TIMEOUT;
 use muster_store::model::{Author, ReadError};
 use muster_store::storage::Storage;
 use parking_lot::Mutex;
@@ -38,11 +37,6 @@ const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// How long a stopping node retries if its request to leave the cluster fails. Docker kills a container after 10 s by
 /// default.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a leaving node keeps retrying after an error once its data has started to move. This is long enough for an
-/// election or the restart of a receiving node.
-const INTERRUPTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the leader may take to remove this node, once the node has handed off its ring data.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why this node cannot leave its cluster.
 #[derive(Debug, thiserror::Error)]
@@ -173,7 +167,7 @@ impl Handover {
         loop {
             match self.try_to_leave().await {
                 Ok(true) => return Ok(()),
-                Ok(false) => deadline = Instant::now() + INTERRUPTION_TIMEOUT,
+                Ok(false) => deadline = Instant::now() + self.replication.view.timeouts.leave_interruption(),
                 Err(why) if Instant::now() >= deadline => return Err(why),
                 Err(why) => log::debug!(reason:% = why; "this node cannot leave yet: {why}"),
             }
@@ -191,7 +185,7 @@ impl Handover {
         if self.storage.state().subscribe_layout().borrow().may_have_data(me) {
             return Ok(false);
         }
-        requests.remove_live_member(me, &Author::Node, Instant::now() + REMOVAL_TIMEOUT).await?;
+        requests.remove_live_member(me, &Author::Node, Instant::now() + view.timeouts.admin_execution()).await?;
         Ok(true)
     }
 
@@ -213,7 +207,7 @@ impl Handover {
     }
 
     async fn catch_up_with_leader(&self) -> Result<(), ReadError> {
-        self.keyspace.ensure_linearizable(Instant::now() + CATCH_UP_TIMEOUT).await
+        self.keyspace.ensure_linearizable(Instant::now() + self.replication.view.timeouts.leader_wait()).await
     }
 
     fn describe_blockers(&self, blockers: &[Blocker]) -> String {

@@ -20,7 +20,6 @@ use tokio::time::{Instant, sleep};
 use super::transfer::LeadershipTransfer;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, RaftRpcClient};
-use crate::timeouts::MAX_TIME_WITHOUT_HEARTBEAT_ACKS;
 
 /// How often the leader checks its quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -50,8 +49,7 @@ async fn wait_for_quorum_loss(view: &ClusterView, calls: &RaftRpcClient) {
             had_quorum = Instant::now();
             continue;
         }
-        let is_slow =
-            had_quorum.elapsed() < MAX_TIME_WITHOUT_HEARTBEAT_ACKS && quorum_responds_to_pings(view, calls).await;
+        let is_slow = had_quorum.elapsed() < view.timeouts.slow_quorum() && quorum_responds_to_pings(view, calls).await;
         if !is_slow && !view.has_quorum() {
             return;
         }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::model::ReplicaHealth;
-use crate::timeouts::{COMMIT_STALL, LONG_COMMIT_STALL, MAX_ABSTENTION};
+use crate::timeouts::Timeouts;
 
 /// After this many handovers, each further one needs a pause, which doubles. This ends the series if the fault follows
 /// the leadership.
@@ -39,8 +39,9 @@ pub(in crate::raft) struct Fitness {
 }
 
 /// The history that a [`Fitness`] depends on.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct FitnessTracker {
+    timeouts: Timeouts,
     /// The commit index beyond which entries are waiting, and since when.
     waiting: Option<(u64, Instant)>,
     /// Since when this node has been cut off while no voter serves.
@@ -50,12 +51,16 @@ pub(super) struct FitnessTracker {
 }
 
 impl FitnessTracker {
+    pub(super) fn new(timeouts: Timeouts) -> Self {
+        Self { timeouts, waiting: None, outage: None, handovers: None }
+    }
+
     /// Records the commit index if this node leads and has uncommitted entries. Returns whether commits are stalled.
     pub(super) fn record_commits(&mut self, waiting_at: Option<u64>, now: Instant) -> bool {
         if waiting_at != self.waiting.map(|(index, _)| index) {
             self.waiting = waiting_at.map(|index| (index, now));
         }
-        self.stall(now) >= COMMIT_STALL
+        self.is_stalled(now)
     }
 
     pub(super) fn record_handover(&mut self, now: Instant) {
@@ -74,9 +79,9 @@ impl FitnessTracker {
         let can_serve = |id: &Uuid| health.node_report(*id).is_some_and(|report| report.can_serve);
         let is_outage = is_cut_off && !health.voters().iter().any(can_serve);
         self.outage = is_outage.then(|| self.outage.unwrap_or(now));
-        let abstains = is_cut_off && self.outage.is_none_or(|since| now - since < MAX_ABSTENTION);
+        let abstains = is_cut_off && self.outage.is_none_or(|since| now - since < self.timeouts.abstention());
 
-        let fault = health.find_leader_fault(me, self.stall(now) >= COMMIT_STALL).filter(|_| health.leader == Some(me));
+        let fault = health.find_leader_fault(me, self.is_stalled(now)).filter(|_| health.leader == Some(me));
         let Some(kind) = fault else { return Fitness { abstains, ..Fitness::default() } };
         let message = if kind == LeaderFaultKind::CannotReplicate {
             "cannot get its log entries to a quorum of the voters"
@@ -96,12 +101,13 @@ impl FitnessTracker {
     /// Returns the fault of a leader that has stalled, or whose recent commits have taken `slow_commit`.
     pub(super) fn find_slowness(&self, slow_commit: Option<Duration>, now: Instant) -> Option<LeaderFault> {
         let stall = self.stall(now);
-        let message = if stall >= LONG_COMMIT_STALL {
+        let long_stall = self.timeouts.long_commit_stall();
+        let message = if stall >= long_stall {
             format!("has committed nothing for {} s", stall.as_secs())
         } else {
             format!("takes {} ms to commit a write", slow_commit?.as_millis())
         };
-        let kind = if stall >= 2 * LONG_COMMIT_STALL { LeaderFaultKind::Stalled } else { LeaderFaultKind::Slow };
+        let kind = if stall >= 2 * long_stall { LeaderFaultKind::Stalled } else { LeaderFaultKind::Slow };
         Some(LeaderFault { kind, message, stays_because: None })
     }
 
@@ -110,6 +116,10 @@ impl FitnessTracker {
         let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(count.checked_sub(HANDOVERS_WITHOUT_PAUSE)?));
         let left = pause.checked_sub(now - last)?.as_secs();
         Some(format!("it has already handed over {count} times, and waits {left} s before the next time"))
+    }
+
+    fn is_stalled(&self, now: Instant) -> bool {
+        self.stall(now) >= self.timeouts.commit_stall()
     }
 
     fn stall(&self, now: Instant) -> Duration {

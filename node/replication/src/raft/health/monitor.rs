@@ -76,7 +76,8 @@ impl HealthMonitor {
         reads: ReadIndex,
         stopping: Arc<AtomicBool>,
     ) -> Self {
-        let (responses, clocks, fitness_tracker, fitness, joined, last_verification) = Default::default();
+        let (responses, clocks, fitness, joined, last_verification) = Default::default();
+        let fitness_tracker = Mutex::new(FitnessTracker::new(view.timeouts));
         let links = LinkMonitor { view: view.clone(), peers, calls: calls.clone(), last_verification };
         let held_slots_at_start = view.holds_slots();
         Self {

@@ -35,7 +35,7 @@ fn a_link_is_broken_if_either_of_two_probes_says_so() {
 #[test]
 fn a_fault_that_follows_the_leadership_causes_few_handovers_in_a_day() {
     let health = broken(&[(2, 1), (3, 1)]);
-    let mut tracker = FitnessTracker::default();
+    let mut tracker = FitnessTracker::new(crate::timeouts::Timeouts::DEFAULT);
     let start = Instant::now();
     let mut handovers = 0;
     for minute in 0..24 * 60 {

@@ -245,6 +245,7 @@ impl MembershipController {
             awaited_nodes: cluster.is_assembling().then_some(cluster.expected_nodes),
             has_replacement: health.has_pending_replacement_node(),
             replace_after: settings::REPLACE_AFTER.get(&configuration).0,
+            grace_period: cluster.timeouts.voter_grace_period(),
         }
     }
 

@@ -20,7 +20,7 @@ use crate::raft::keyspace::proposer::Proposer;
 use crate::raft::types::NodeId;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{AdminCall, AdminRefusal, ControlCall, ControlResponse, LeaderRefusal, RaftRpcClient};
-use crate::timeouts::{ADMIN_EXECUTION_TIMEOUT, ADMIN_FORWARD_TIMEOUT, ADMIN_LEADER_TIMEOUT, FIRST_ENTRY_TIMEOUT};
+use crate::timeouts::FIRST_ENTRY_TIMEOUT;
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -88,7 +88,7 @@ impl MembershipRequests {
             if matches!(result, Err(AdminRefusal::NotLeader(Some(successor))) if Some(successor) != leader) {
                 waiting_since = Instant::now();
             }
-            let last_try = deadline.min(waiting_since + ADMIN_LEADER_TIMEOUT);
+            let last_try = deadline.min(waiting_since + self.view.timeouts.leader_wait());
             match result {
                 Err(AdminRefusal::NotLeader(_)) if Instant::now() < last_try => {
                     sleep_until(last_try.min(Instant::now() + RETRY_DELAY)).await;
@@ -105,7 +105,7 @@ impl MembershipRequests {
         author: &Author,
         deadline: Instant,
     ) -> Result<(), AdminRefusal> {
-        let limit = ADMIN_FORWARD_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+        let limit = self.view.timeouts.admin_forward().min(deadline.saturating_duration_since(Instant::now()));
         let call = ControlCall::Admin { call, author: author.clone() };
         match self.calls.control(leader, call, limit).await {
             Ok(ControlResponse::Admin { result }) => result,
@@ -122,7 +122,7 @@ impl MembershipRequests {
         call: AdminCall,
         author: &Author,
     ) -> Result<(), AdminRefusal> {
-        self.execute_as_leader(call, author, Instant::now() + ADMIN_EXECUTION_TIMEOUT).await
+        self.execute_as_leader(call, author, Instant::now() + self.view.timeouts.admin_execution()).await
     }
 
     async fn execute_as_leader(&self, call: AdminCall, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {

@@ -26,7 +26,6 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use crate::raft::health::MIN_VOTERS;
-use crate::timeouts::VOTER_GRACE_PERIOD;
 
 /// How long the promotion of a single learner is delayed if it would make the number of voters even. An even number of
 /// voters tolerates no more failures than one voter fewer, so the leader waits for a second learner and promotes both
@@ -57,6 +56,8 @@ pub(super) struct LeaderView {
     pub(super) has_replacement: bool,
     /// How long a dead node stays a learner.
     pub(super) replace_after: Duration,
+    /// How long a voter that is down or faulty keeps its vote.
+    pub(super) grace_period: Duration,
 }
 
 /// A node as the leader sees it.
@@ -163,7 +164,7 @@ impl LeaderView {
     /// it is known whether it is healthy enough to vote.
     fn has_awaited_nodes(&self) -> bool {
         let has_joined = |(id, node): &Candidate<'_>| {
-            let is_judged = self.voters.contains(id) || node.faulty_for.is_none_or(|time| time >= VOTER_GRACE_PERIOD);
+            let is_judged = self.voters.contains(id) || node.faulty_for.is_none_or(|time| time >= self.grace_period);
             **id == self.leader || node.may_get_vote() && node.caught_up_for.is_some() && is_judged
         };
         let replicas = self.lookup_nodes(&self.voters).chain(self.lookup_nodes(&self.learners));
@@ -256,7 +257,7 @@ fn choose_best_voters(view: &LeaderView) -> BTreeSet<Uuid> {
     // The leader stays a candidate even if it was removed, because it has to transfer the leadership first.
     live.retain(|(id, node)| **id == view.leader || node.may_get_vote() && node.liveness == Liveness::Alive);
     live.sort_by_key(|candidate @ &(id, node)| {
-        let is_sound = node.faulty_for < Some(VOTER_GRACE_PERIOD);
+        let is_sound = node.faulty_for < Some(view.grace_period);
         let is_voter = view.voters.contains(id);
         Reverse((
             *id == view.leader,
@@ -326,8 +327,8 @@ fn should_wait_for_absent_voter(view: &LeaderView, next: &BTreeSet<Uuid>) -> boo
     let may_return = |node: &Node| match (node.liveness, has_successor) {
         (Liveness::Alive, _) | (Liveness::Stopped(_), true) => false,
         // Cap the wait at `replace_after`, so that a voter is replaced no later than its ring data is moved.
-        (Liveness::Silent(time), true) => time < VOTER_GRACE_PERIOD.min(view.replace_after),
-        (Liveness::Silent(time) | Liveness::Stopped(time), false) => time < VOTER_GRACE_PERIOD,
+        (Liveness::Silent(time), true) => time < view.grace_period.min(view.replace_after),
+        (Liveness::Silent(time) | Liveness::Stopped(time), false) => time < view.grace_period,
     };
     let voters = || view.lookup_nodes(&view.voters).map(|(_, node)| node);
     let is_removal = voters().any(|node| !node.eligible);
@@ -347,7 +348,7 @@ fn plan_removing_learners(view: &LeaderView) -> Option<MembershipChange> {
     // A new node has joined as a replacement, so remove a learner that is down without waiting for `replace_after`.
     // Remove only one, because each new node replaces only one old node.
     let is_down =
-        |node: &Node| matches!(node.liveness, Liveness::Stopped(_)) || node.downtime() >= Some(VOTER_GRACE_PERIOD);
+        |node: &Node| matches!(node.liveness, Liveness::Stopped(_)) || node.downtime() >= Some(view.grace_period);
     let (replaced, _) = view.lookup_nodes(&view.learners).find(|(_, node)| is_down(node) && !node.is_read_replica)?;
     Some(MembershipChange::RemoveLearners([*replaced].into()))
 }

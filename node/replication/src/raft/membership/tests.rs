@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use super::rules::*;
 use crate::raft::health::MIN_VOTERS;
-use crate::timeouts::VOTER_GRACE_PERIOD;
 
+const VOTER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const LONG: Duration = Duration::from_secs(60);
 const NOW: Duration = Duration::ZERO;
 
@@ -47,6 +47,7 @@ fn cluster(voters: u128, learners: u128) -> LeaderView {
         awaited_nodes: None,
         has_replacement: false,
         replace_after: Duration::from_secs(300),
+        grace_period: VOTER_GRACE_PERIOD,
     }
 }
 

@@ -17,7 +17,6 @@ use super::commit_times::CommitTimes;
 use crate::member_list::MemberList;
 use crate::raft::store::Raft;
 use crate::raft::types::{NodeId, StoredMembership, TypeConfig, Vote};
-use crate::timeouts::MAX_CONTACT_GAP;
 
 /// The leader that Raft knows. It may be down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,10 +129,12 @@ pub(crate) struct CheckedLeader {
 #[derive(Debug)]
 pub(crate) struct LeaderContact {
     started: Instant,
+    /// After this long without contact to a leader, this node may have missed changes.
+    max_gap: Duration,
     /// When this node last heard from the leader, in microseconds since `started`. Stored plus 1, so that 0 means
     /// never.
     last_contact_micros: AtomicU64,
-    /// When contact with a leader resumed after the last silence longer than [`MAX_CONTACT_GAP`], encoded like
+    /// When contact with a leader resumed after the last silence longer than `max_gap`, encoded like
     /// `last_contact_micros`.
     contact_resumed_micros: AtomicU64,
     /// The highest term whose leader lease was ended early, because the leader died or chose a successor.
@@ -151,9 +152,10 @@ pub(crate) struct LeaderContact {
 }
 
 impl LeaderContact {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(max_gap: Duration) -> Self {
         Self {
             started: Instant::now(),
+            max_gap,
             last_contact_micros: AtomicU64::new(0),
             contact_resumed_micros: AtomicU64::new(0),
             lease_ended_term: AtomicU64::new(0),
@@ -178,10 +180,10 @@ impl LeaderContact {
         Some(self.started + Duration::from_micros(heard))
     }
 
-    /// Returns how long this node has been in contact with a leader without a gap longer than [`MAX_CONTACT_GAP`], or
+    /// Returns how long this node has been in contact with a leader without a gap longer than `max_gap`, or
     /// `None` during such a gap.
     pub(crate) fn continuous_contact_time(&self) -> Option<Duration> {
-        if self.time_since_last_contact()? > MAX_CONTACT_GAP {
+        if self.time_since_last_contact()? > self.max_gap {
             return None;
         }
         Some(
@@ -283,7 +285,7 @@ impl LeaderContact {
     /// Records that the leader has sent entries or a heartbeat.
     pub(crate) fn record_contact(&self) {
         let now = u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX - 1);
-        if self.time_since_last_contact().is_none_or(|age| age > MAX_CONTACT_GAP) {
+        if self.time_since_last_contact().is_none_or(|age| age > self.max_gap) {
             self.contact_resumed_micros.store(now + 1, Ordering::Relaxed);
         }
         self.last_contact_micros.store(now + 1, Ordering::Release);

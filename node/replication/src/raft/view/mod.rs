@@ -84,7 +84,8 @@ pub struct ClusterView {
     pub(in crate::raft) slow_commits: SlowCommits,
     /// The number of nodes that a new cluster waits for.
     pub(in crate::raft) expected_nodes: usize,
-    pub(in crate::raft) timeouts: Timeouts,
+    /// The timeouts that follow from this node's flags.
+    pub timeouts: Timeouts,
 }
 
 impl std::fmt::Debug for ClusterView {
