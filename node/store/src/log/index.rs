@@ -114,6 +114,11 @@ impl Index {
 
     /// Adds the next entry, which is stored at `offset` in the newest segment.
     pub(super) fn push(&mut self, position: Position, offset: u64) {
+        debug_assert!(
+            Self::is_valid_next_index(self.last, self.is_empty(), position.index),
+            "{position:?} does not follow {:?}",
+            self.last
+        );
         let Some(segment) = self.segments.back_mut() else { return };
         if segment.offsets.is_empty() {
             segment.first = position.index;
@@ -150,6 +155,7 @@ impl Index {
     /// Removes every entry up to and including `purged`. Removes and returns the segments that are then empty, but
     /// always keeps the newest segment.
     pub(super) fn purge(&mut self, purged: Position) -> Vec<Segment> {
+        debug_assert!(self.purged.is_none_or(|old| old.index <= purged.index), "a purge cannot be taken back");
         for segment in &mut self.segments {
             while !segment.offsets.is_empty() && segment.first <= purged.index {
                 segment.offsets.pop_front();

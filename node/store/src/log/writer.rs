@@ -210,7 +210,7 @@ impl Writer {
                     self.buffer_record(Kind::Truncate, position, &[])?;
                     self.write_and_sync_buffered_records()?;
                     self.shared.state.lock().index.truncate_after(last);
-                    complete_jobs(waiting);
+                    self.complete_jobs(waiting);
                 }
                 Some(Job::Purge(last, _)) => {
                     let last = *last;
@@ -218,20 +218,20 @@ impl Writer {
                     if self.watermarks.purged.is_none_or(|purged| purged.index < last.index) {
                         self.purge(last)?;
                     }
-                    complete_jobs(waiting);
+                    self.complete_jobs(waiting);
                 }
                 Some(Job::Vote(vote, _)) => {
                     let vote = vote.clone();
                     self.write_and_sync_buffered_records()?;
                     self.control.write_vote(&vote, &|_| sleep_before_space_retry(&self.shared))?;
                     self.shared.state.lock().vote = Some(vote);
-                    complete_jobs(waiting);
+                    self.complete_jobs(waiting);
                 }
                 Some(Job::ReplaceCorruptSegment(_)) => {
                     self.write_and_sync_buffered_records()?;
                     let replaced = self.replace_corrupt_segment()?;
                     let job = waiting.pop();
-                    complete_jobs(waiting);
+                    self.complete_jobs(waiting);
                     if let Some(job) = job {
                         job.complete(replaced);
                     }
@@ -248,16 +248,16 @@ impl Writer {
                 }
                 Some(Job::SyncWatermarks(_)) => {
                     self.write_and_sync_buffered_records()?;
-                    self.watermarks.committed = committed;
+                    self.set_committed_watermark(committed);
                     self.control
                         .write_watermarks_synced(self.watermarks, &|_| sleep_before_space_retry(&self.shared))?;
-                    complete_jobs(waiting);
+                    self.complete_jobs(waiting);
                 }
             }
         }
         self.write_and_sync_buffered_records()?;
-        complete_jobs(waiting);
-        self.watermarks.committed = committed;
+        self.complete_jobs(waiting);
+        self.set_committed_watermark(committed);
         // Save the committed position after the callbacks, because no job waits for this write, and losing it in a
         // crash is safe.
         match self.control.write_watermarks(self.watermarks, &Err) {
@@ -269,6 +269,7 @@ impl Writer {
     /// Adds a record to the group of records that will be written together. Starts a new segment if the record does not
     /// fit into the current segment.
     fn buffer_record(&mut self, kind: Kind, position: Position, payload: &[u8]) -> Result<(), StopReason> {
+        debug_assert_eq!(self.control.next_index_at_close, None, "a record follows a clean close");
         let size = record::record_size_on_disk(payload.len()) as u64;
         if self.current.as_ref().is_none_or(|current| current.end + size > current.size) {
             self.write_and_sync_buffered_records()?;
@@ -288,6 +289,7 @@ impl Writer {
             self.group_entries.push((position, current.end));
         }
         current.end += size;
+        debug_assert!(current.end <= current.size, "a record ends beyond its segment");
         if self.group.len() >= MAX_GROUP_BYTES { self.write_and_sync_buffered_records() } else { Ok(()) }
     }
 
@@ -297,8 +299,10 @@ impl Writer {
         if self.group.is_empty() {
             return Ok(());
         }
+        debug_assert!(self.shared.state.lock().failure.is_none(), "a poisoned log is written to");
         let started = Instant::now();
         let offset = current.end - self.group.len() as u64;
+        debug_assert_eq!(offset, current.synced, "a group must begin where the fsynced records end");
         let was_corrupt = current.file.is_corrupt.load(Ordering::Relaxed);
         current.file.overwrite(&self.group, offset, &|_| sleep_before_space_retry(&self.shared))?;
         current.file.sync()?;
@@ -317,6 +321,7 @@ impl Writer {
         let mut state = self.shared.state.lock();
         state.latency.record(started + took, took);
         for (position, offset) in self.group_entries.drain(..) {
+            debug_assert_eq!(state.unwritten.front().map(|it| it.position), Some(position), "written out of order");
             state.index.push(position, offset);
             if let Some(written) = state.unwritten.pop_front() {
                 state.unwritten_bytes -= written.payload.len() as u64;
@@ -415,6 +420,27 @@ impl Writer {
         let _: Result<_, _> = self.control.write_watermarks(self.watermarks, &Err);
     }
 
+    /// Tells the callbacks of the `waiting` jobs that their records are durable.
+    fn complete_jobs(&self, waiting: &mut Vec<Job>) {
+        debug_assert!(
+            self.current.as_ref().is_none_or(|current| current.synced == current.end),
+            "a job is acknowledged before its fsync"
+        );
+        for job in waiting.drain(..) {
+            job.complete(Ok(()));
+        }
+    }
+
+    /// Moves the committed watermark. All entries of the batch must have been fsynced.
+    fn set_committed_watermark(&mut self, committed: Option<Position>) {
+        debug_assert!(
+            committed == self.watermarks.committed
+                || committed.map(|it| it.index) <= self.shared.state.lock().index.last_position().map(|it| it.index),
+            "the committed entry {committed:?} is not on disk"
+        );
+        self.watermarks.committed = committed;
+    }
+
     /// Fails all jobs, and closes the log.
     fn fail_jobs_and_close(&self, stop: StopReason, waiting: Vec<Job>, rest: impl Iterator<Item = Job>) {
         let mut state = self.shared.state.lock();
@@ -439,12 +465,6 @@ impl Writer {
         for job in waiting.into_iter().chain(rest).chain(queued) {
             job.complete(Err(error.clone()));
         }
-    }
-}
-
-fn complete_jobs(waiting: &mut Vec<Job>) {
-    for job in waiting.drain(..) {
-        job.complete(Ok(()));
     }
 }
 

@@ -126,6 +126,22 @@ impl GuardState {
 
     /// Handles one event.
     pub(super) fn handle_input(&mut self, now: Instant, input: Input<'_>) {
+        let was_permanent = self.is_permanently_disqualified();
+        let was_replaced = self.eligibility.takeover().is_some();
+        self.apply_input(now, input);
+        let Eligibility { may_vote, may_campaign, disqualification, .. } = &self.eligibility;
+        debug_assert!(!may_vote || disqualification.is_none(), "a node votes despite {disqualification:?}");
+        debug_assert!(*may_vote || !may_campaign, "a node campaigns although it may not vote");
+        debug_assert!(!was_permanent || self.is_permanently_disqualified(), "a permanent disqualification has ended");
+        debug_assert!(!was_replaced || self.eligibility.takeover().is_some(), "a fenced node is no longer fenced");
+    }
+
+    /// Whether this node is disqualified for a reason that cannot pass.
+    fn is_permanently_disqualified(&self) -> bool {
+        self.eligibility.disqualification.is_some() && !self.eligibility.has_duplicate_id()
+    }
+
+    fn apply_input(&mut self, now: Instant, input: Input<'_>) {
         match input {
             Input::Bootstrapped => self.allow_voting(true),
             Input::MemberHints(others) => self.others = Some(others),
@@ -218,6 +234,7 @@ impl GuardState {
     /// Decides from the responses in `round` whether the disk was rolled back, and updates the eligibility. Called
     /// until the disk is confirmed to be current.
     fn check_for_rollback(&mut self, now: Instant, round: &RecallRound) {
+        debug_assert_eq!(self.confirmed_incarnation, None, "the disk is already confirmed to be current");
         let waited = now.duration_since(self.started);
         let may_be_replaced = self.is_searching_successor && find_leader(round).is_none();
         match decide_if_node_may_vote(round, self.on_disk, self.others.as_ref(), waited) {

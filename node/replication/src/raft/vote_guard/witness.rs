@@ -173,6 +173,7 @@ fn merge_report(marks: &mut DurableStates, id: Uuid, mark: DurableState) -> Reco
     // The index can decrease in a later term if a majority of the disks was rolled back.
     let index = if mark.term > before.term { mark.index } else { before.index.max(mark.index) };
     *stored = DurableState { index, ..before.max(mark) };
+    debug_assert!(stored.incarnation >= before.incarnation && stored.term >= before.term, "a record has gone back");
     if before.incarnation < mark.incarnation { RecordChange::Incarnation } else { RecordChange::TermOrIndex }
 }
 

@@ -70,6 +70,7 @@ impl Applier<'_> {
 
     /// Records the deletes for the first part of `range`, and advances `range` past it.
     fn prepare_next_part(&mut self, prefix: &[u8], range: &mut Range<Vec<u8>>) -> Result<BulkPart, StateError> {
+        debug_assert!(self.batch.rows.is_empty(), "the scans would miss the pending batch");
         let snapshot = self.generation.engine()?.snapshot();
         let mut latest_rows = SortedLookups::new(&snapshot, KEY, self.thresholds.rows_per_lookup);
         let mut earlier_deletes = SortedLookups::new(&snapshot, DELETED, self.thresholds.rows_per_lookup);

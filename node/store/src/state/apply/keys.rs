@@ -338,7 +338,8 @@ impl Applier<'_> {
             after_revision: if at.index == 0 { at.last_complete_revision() } else { at.revision },
         };
         let record = EventRecord { at, is_delete, key, row, previous };
-        let (_, records) = self.batch.events.get_or_insert((start, Vec::new()));
+        let (start, records) = self.batch.events.get_or_insert((start, Vec::new()));
+        debug_assert_eq!(start.address + records.len() as u64, address, "the events of a batch have a gap");
         record.encode(address, records);
         history.end += record.size() as u64;
     }

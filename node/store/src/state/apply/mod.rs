@@ -306,6 +306,7 @@ impl<'a> Applier<'a> {
                 }
             }
         }
+        debug_assert!(batch.full_rows.is_empty(), "a row in the value log has no stub in its batch");
         self.state.avoid_cache.store(applied.is_write_partially_applied(), Ordering::SeqCst);
         // Start and stop the lease timers.
         if !batch.timers.is_empty() {
@@ -341,6 +342,7 @@ impl<'a> Applier<'a> {
     /// Starts this node's history anew after the current revision. The event log cannot delete its last segment, so
     /// this appends a placeholder record for a new segment. Readers skip it, because it precedes the new start.
     pub(super) fn restart_history(&mut self) {
+        debug_assert!(self.batch.events.is_none(), "the placeholder would replace pending events");
         let revision = self.applier_state.applied.revision;
         self.advance_history_start(revision + 1);
         let history = &mut self.applier_state.applied.history;
@@ -376,6 +378,7 @@ impl<'a> Applier<'a> {
         for write in writes.iter().skip(self.part.writes as usize) {
             self.commit_partial_entry_if_batch_is_large()?;
             outcomes.push(self.apply_deduplicated(write)?);
+            debug_assert_eq!(self.part.events, 0, "a write has changed keys without finishing its revision");
             self.part = PartialEntry { index, writes: self.part.writes + 1, ..PartialEntry::default() };
         }
         Ok(outcomes)
@@ -477,6 +480,7 @@ impl<'a> Applier<'a> {
     /// Returns the first rows of `range`, including the changes in the pending batch, and advances `range` past them.
     /// Stops after `limit` rows or about the size of a batch.
     fn read_next_rows(&self, range: &mut Range<Vec<u8>>, limit: usize) -> Result<Vec<(Vec<u8>, Bytes)>, StateError> {
+        debug_assert!(self.batch.bulk_rows.is_none(), "a scan would miss the rows of a bulk delete");
         let mut found = Vec::new();
         let mut bytes = 0;
         let mut pending = self.batch.rows.range(range.clone()).peekable();
@@ -508,6 +512,7 @@ impl<'a> Applier<'a> {
 
     /// Reads a row or its stub from the pending batch, the cache or the engine.
     fn get_row(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
+        debug_assert!(self.batch.bulk_rows.is_none(), "a read would miss the rows of a bulk delete");
         if let Some(pending) = self.batch.rows.get(row) {
             return Ok(pending.clone());
         }

@@ -171,6 +171,7 @@ impl Sessions {
     /// Removes the sessions that have been idle for too long. Every replica must call this at the same point in the
     /// log, so that all replicas expire the same sessions.
     pub(in crate::state) fn remove_expired(&mut self, now_ms: u64) {
+        debug_assert_eq!(self.by_age.len(), self.by_id.len(), "each session must be indexed exactly once");
         while let Some(&(log_time_ms, id)) = self.by_age.first()
             && now_ms.saturating_sub(log_time_ms) >= RETRY_WINDOW_MS
         {
