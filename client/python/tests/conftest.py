@@ -1,5 +1,6 @@
 import logging
 import os
+import signal
 import uuid
 from collections.abc import Iterator
 from contextlib import closing
@@ -14,10 +15,17 @@ pytest_plugins = ["pytester"]
 
 
 def pytest_configure() -> None:
-    # Neither the client nor the servers may pick up the developer's own settings.
+    # Neither the client nor the programs that the tests start may pick up the developer's own settings.
+    prefixes = ("MUSTER_", "RUST_LOG", "ETCD", "AWS_", "LANG", "LC_", "TERM", "COLUMNS", "NO_COLOR", "CLICOLOR")
     for name in list(os.environ):
-        if name.startswith("MUSTER_") and name != "MUSTER_BIN_DIR":
+        if (name.startswith(prefixes) or name.upper().endswith("_PROXY")) and name != "MUSTER_BIN_DIR":
             del os.environ[name]
+    os.umask(0o022)
+    # Those programs would inherit blocked and ignored signals. No test sends SIGHUP, so `nohup` keeps its effect.
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])
+    for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM):
+        if signal.getsignal(number) == signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
 
 
 @pytest.fixture(autouse=True)

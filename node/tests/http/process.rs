@@ -280,6 +280,7 @@ fn a_port_in_use_and_a_bad_flag_end_it_with_a_line_that_helps() {
     // Otherwise the node would also warn about the folder.
     std::fs::set_permissions(&data, std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
     let output = Command::new(plain.get_program())
+        .env_clear()
         .args(plain.get_args().skip(2))
         .args(["--http", &node.address.to_string()])
         .output()

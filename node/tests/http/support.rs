@@ -22,6 +22,8 @@ pub(crate) fn command(data: &tempfile::TempDir) -> Command {
         None => env!("CARGO_BIN_EXE_muster-node").into(),
     };
     let mut command = Command::new(program);
+    // The node would warn about the settings of the tests, such as `MUSTER_SEED`.
+    command.env_clear();
     command.args(["--http", "127.0.0.1:0", "--peer", "127.0.0.1:0", "--data-dir"]).arg(data.path());
     command.env("RUST_LOG", "info").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     command
