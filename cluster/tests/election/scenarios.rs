@@ -1,9 +1,9 @@
 //! The scenarios, each over many seeds.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use muster_cluster::election::Input;
+use muster_test_support::seeds;
 use rand::RngExt;
 
 use crate::vote::Flaw;
@@ -11,14 +11,6 @@ use crate::world::{Plan, World, id, ms, up_to};
 
 /// The time in which a working network must agree on a leader: one election, two failed attempts and a deferral.
 const BOUND: Duration = Duration::from_millis(3_000);
-
-fn seeds() -> Range<u64> {
-    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    match number("MUSTER_ELECTION_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("MUSTER_ELECTION_SEEDS").unwrap_or(2_000),
-    }
-}
 
 /// Injects random faults for two seconds.
 fn inject_faults(world: &mut World) {
@@ -109,18 +101,18 @@ fn each_term_has_one_leader_and_a_repaired_network_elects() {
     let mut duplicated = 0;
     let mut terms = 0;
     let mut slowest = Duration::ZERO;
-    for seed in seeds() {
+    for seed in seeds::all(0..2_000) {
         let (world, verdict) = explore(Plan::new(3 + (seed % 3) as usize, seed));
         match verdict {
             Ok(took) => slowest = slowest.max(took),
-            Err(violation) => panic!("{violation}; reproduce it with MUSTER_ELECTION_SEED={seed}"),
+            Err(violation) => panic!("{violation}; reproduce it with MUSTER_SEED={seed}"),
         }
         lost += world.lost;
         duplicated += world.duplicated;
         terms += world.history.terms();
     }
     println!("{lost} messages lost, {duplicated} duplicated, {terms} terms, slowest agreement {slowest:?}");
-    assert!(lost > 0 && terms > 0 && (duplicated > 0 || seeds().count() == 1), "the faults had no effect");
+    assert!(terms > 0 && (lost > 0 && duplicated > 0 || !seeds::are_default()), "the faults had no effect");
 }
 
 #[test]
@@ -205,7 +197,7 @@ fn comparing_logs_prevents_failed_campaigns() {
 
 #[test]
 fn nodes_elect_although_their_questions_are_lost() {
-    for seed in 0..100 {
+    for seed in seeds::all(0..100) {
         let mut world = World::new(Plan { delivers_messages: false, ..Plan::new(5, seed) });
         let took = world.run_until_agreed(BOUND * 2).unwrap_or_else(|| panic!("seed {seed}: no leader"));
         assert!(took > ms(650), "seed {seed}: no node waited for the fallback, only {took:?}");
@@ -215,7 +207,7 @@ fn nodes_elect_although_their_questions_are_lost() {
 
 #[test]
 fn a_returning_node_of_higher_rank_keeps_the_leader() {
-    for seed in 0..50 {
+    for seed in seeds::all(0..50) {
         let mut world = World::new(Plan::new(3, seed));
         world.power_off(2);
         world.run_until_agreed(BOUND).expect("a leader among the other two");
@@ -228,7 +220,7 @@ fn a_returning_node_of_higher_rank_keeps_the_leader() {
 
 #[test]
 fn an_isolated_node_does_not_disturb_the_others() {
-    for seed in 0..50 {
+    for seed in seeds::all(0..50) {
         let mut world = World::new(Plan::new(3, seed));
         world.run_until_agreed(BOUND).expect("a leader");
         world.run(ms(300));

@@ -114,7 +114,9 @@ fn all_shapes(parameters: Parameters, sizes: [(usize, u64); 2]) {
     for (name, shape) in shapes {
         let mut times = Vec::new();
         for (size, seeds) in sizes {
-            times.extend((0..seeds).map(|seed| heals(parameters, shape, size, seed)));
+            times.extend(
+                muster_test_support::seeds::all(0..seeds).into_iter().map(|seed| heals(parameters, shape, size, seed)),
+            );
         }
         times.sort();
         eprintln!("{name}: one view after {:?} (median), {:?} (last)", times[times.len() / 2], times[times.len() - 1]);

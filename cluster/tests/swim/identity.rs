@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_cluster::sim::{Recorder, Sim};
 use muster_cluster::swim::{Event, HlcTimestamp, Input, MemberState, Parameters};
+use muster_test_support::seeds;
 use uuid::Uuid;
 
 /// All members agree within this time after the member has returned or its clock has jumped.
@@ -57,7 +58,7 @@ fn restart(seed: u64, change: impl Fn(&mut Sim<Recorder>)) -> (Sim<Recorder>, Hl
 
 #[test]
 fn a_member_can_change_its_address() {
-    for seed in 0..20 {
+    for seed in seeds::all(0..20) {
         let moved = Sim::<()>::address_for_number(99);
         let (sim, before) = restart(seed, |sim| sim.host_mut(3).address = moved);
         assert!(timestamp_at(&sim, 0, 3) > before);
@@ -69,7 +70,7 @@ fn a_member_can_change_its_address() {
 
 #[test]
 fn a_new_id_at_an_old_address_is_another_member() {
-    for seed in 0..20 {
+    for seed in seeds::all(0..20) {
         let old = Uuid::from_u128(4);
         let fresh = |sim: &mut Sim<Recorder>| {
             sim.host_mut(3).id = Uuid::from_u128(44);
@@ -86,7 +87,7 @@ fn a_new_id_at_an_old_address_is_another_member() {
 
 #[test]
 fn a_member_without_its_disk_reports_a_rollback() {
-    for seed in 0..20 {
+    for seed in seeds::all(0..20) {
         // Its clock is behind as well, so only the cluster can tell it a sufficient timestamp.
         let (sim, before) = restart(seed, |sim| {
             sim.lose_disk(3);
@@ -102,7 +103,7 @@ fn a_member_without_its_disk_reports_a_rollback() {
 
 #[test]
 fn a_slow_clock_counts_up_from_the_disk() {
-    for seed in 0..20 {
+    for seed in seeds::all(0..20) {
         let (sim, before) = restart(seed, |sim| sim.host_mut(3).clock.ahead_ms = -DAY_MS);
         let after = timestamp_at(&sim, 0, 3);
         assert!(after > before && after.wall() == before.wall(), "seed {seed}: {after} after {before}");
@@ -112,7 +113,7 @@ fn a_slow_clock_counts_up_from_the_disk() {
 
 #[test]
 fn a_member_refutes_after_its_clock_jumped() {
-    for (seed, jump) in (0..20).map(|seed| (seed, if seed % 2 == 0 { -DAY_MS } else { DAY_MS })) {
+    for (seed, jump) in seeds::all(0..20).into_iter().map(|seed| (seed, if seed % 2 == 0 { -DAY_MS } else { DAY_MS })) {
         let mut sim = cluster(seed);
         let before = timestamp_at(&sim, 0, 3);
         let told = sim.observer.events.len();
@@ -137,7 +138,7 @@ fn a_member_refutes_after_its_clock_jumped() {
 
 #[test]
 fn a_clock_far_ahead_is_not_followed() {
-    for seed in 0..10 {
+    for seed in seeds::all(0..10) {
         let ahead = 20 * 365 * DAY_MS;
         // It starts with this clock, and later has to refute with it.
         let (mut sim, before) = restart(seed, |sim| sim.host_mut(3).clock.ahead_ms = ahead);

@@ -1,7 +1,7 @@
 //! Random faults. After their end, all members agree within a bound.
 //!
 //! ```sh
-//! MUSTER_SEEDS=3000..4000 cargo test --release -p muster-cluster --test swim -- --ignored
+//! MUSTER_SEED=3000..4000 cargo test --release -p muster-cluster --test swim -- --ignored
 //! ```
 
 use std::collections::BTreeMap;
@@ -10,14 +10,18 @@ use std::time::Duration;
 
 use muster_cluster::sim::{CONVERGES_WITHIN, Fault, Outcome, Recorder, Sim, run_random_trial};
 use muster_cluster::swim::{Event, Parameters};
+use muster_test_support::seeds;
 use uuid::Uuid;
 
 fn passed(seed: u64) -> Outcome {
     run_random_trial(seed).unwrap_or_else(|broken| panic!("seed {seed}: {broken}"))
 }
 
-fn check_all(seeds: Range<u64>) -> Vec<Outcome> {
-    let outcomes: Vec<Outcome> = seeds.map(passed).collect();
+fn check_all(default: Range<u64>) -> Vec<Outcome> {
+    let outcomes: Vec<Outcome> = seeds::all(default).into_iter().map(passed).collect();
+    if !seeds::are_default() {
+        return outcomes;
+    }
     let lost: u64 = outcomes.iter().map(|outcome| outcome.lost).sum();
     assert!(lost > 1_000, "only {lost} packets were lost: the faults had no effect");
     let mut faults: BTreeMap<Fault, u64> = BTreeMap::new();
@@ -35,26 +39,19 @@ fn views_agree_after_faults() {
     check_all(0..30);
 }
 
-/// `MUSTER_SEEDS` is the number of seeds, or their range. `MUSTER_SEED` repeats one seed.
 #[test]
 #[ignore = "runs many seeds"]
 fn views_agree_with_more_seeds() {
-    let number = |text: &str| -> u64 { text.parse().expect("a number") };
-    if let Ok(seed) = std::env::var("MUSTER_SEED") {
-        passed(number(&seed));
-        return;
-    }
-    let seeds = std::env::var("MUSTER_SEEDS").unwrap_or_else(|_| "30..300".to_owned());
-    let (first, end) = seeds.split_once("..").unwrap_or(("0", &seeds));
-    let outcomes = check_all(number(first)..number(end));
+    let outcomes = check_all(30..300);
     let mut times: Vec<Duration> = outcomes.iter().map(|outcome| outcome.converged_in).collect();
     times.sort();
     let steps: u64 = outcomes.iter().map(|outcome| outcome.steps).sum();
     let median = times[times.len() / 2];
     let last = times[times.len() - 1];
     eprintln!(
-        "seeds {first} to {end}, {steps} steps; one view after {median:?} (median), {last:?} (last), \
-         bound {CONVERGES_WITHIN:?}"
+        "{} seeds, {steps} steps; one view after {median:?} (median), {last:?} (last), \
+         bound {CONVERGES_WITHIN:?}",
+        outcomes.len()
     );
 }
 
@@ -71,7 +68,7 @@ fn the_same_seed_gives_the_same_run() {
 /// Tombstones carry their age. Otherwise two members could keep one alive by sending it to each other.
 #[test]
 fn all_members_forget_a_tombstone_together() {
-    for seed in 0..10 {
+    for seed in seeds::all(0..10) {
         forget(seed);
     }
 }

@@ -12,7 +12,7 @@ const SEEDS: u32 = 6;
 
 #[test]
 fn a_late_seed_is_found() {
-    for seed in 0..100 {
+    for seed in muster_test_support::seeds::all(0..100) {
         let parameters = Parameters::LOCAL;
         // One interval with jitter for each of the four seeds that are not running.
         let bound = parameters.seed_interval.mul_f64(1.1) * (SEEDS - 2) + Duration::from_secs(1);

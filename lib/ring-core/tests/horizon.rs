@@ -2,13 +2,14 @@
 //! hear of the horizon late. Their clocks differ, and messages arrive late, twice or never.
 //!
 //! Beside each copy there is a model, which takes the same steps but keeps every tombstone. Both must always have the
-//! same values. `MUSTER_SEEDS=100000` runs more schedules. A failure names its seed.
+//! same values. `MUSTER_SEED=0..100000` runs more schedules. A failure names its seed.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
 use muster_ring_core::plan::{PlannerInput, Report, plan_next_layout_change, propose_horizon};
 use muster_ring_core::{Actor, CausalContext, Layout, NodeNumber, Record, Slot, VersionVector, Write};
+use muster_test_support::seeds;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
@@ -197,9 +198,9 @@ fn run(seed: u64, flaw: Option<Flaw>) -> Result<u64, String> {
 
 #[test]
 fn removing_tombstones_changes_no_value() {
-    let seeds = std::env::var("MUSTER_SEEDS").map_or(200, |seeds| seeds.parse().unwrap());
-    let removed: u64 = (0..seeds).map(|seed| run(seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"))).sum();
-    assert!(removed > seeds, "only {removed} tombstones were removed");
+    let check = |seed| run(seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+    let removed: u64 = seeds::all(0..200).into_iter().map(check).sum();
+    assert!(removed > 200 || !seeds::are_default(), "only {removed} tombstones were removed");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! again while some nodes hear of it late. Clients send a request to another owner while the first one still works on
 //! it. Quorum reads and writes must be linearizable, and no write may become two versions.
 //!
-//! `MUSTER_SEEDS=100000 cargo test --release -p muster-ring-core` runs more schedules. A failure names its seed.
+//! `MUSTER_SEED=0..100000 cargo test --release -p muster-ring-core` runs more schedules. A failure names its seed.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -17,6 +17,7 @@ use muster_ring_core::{
     Actor, Attempt, CausalContext, Coordinator, DedupStatus, Dot, Layout, LayoutChange, Member, NodeNumber, Operation,
     Output, RecentWrites, Record, Reply, Slot, Write,
 };
+use muster_test_support::seeds;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -551,7 +552,7 @@ fn is_linearizable(events: &[Event]) -> bool {
 
 /// Runs schedules until one fails, and returns its seed. Also counts moves and answers, so that a test without them
 /// fails.
-fn first_failure(seeds: std::ops::Range<u64>, broken: Broken) -> (Option<u64>, usize, usize) {
+fn first_failure(seeds: impl IntoIterator<Item = u64>, broken: Broken) -> (Option<u64>, usize, usize) {
     let mut moves = 0;
     let mut answered = 0;
     for seed in seeds {
@@ -569,10 +570,9 @@ fn first_failure(seeds: std::ops::Range<u64>, broken: Broken) -> (Option<u64>, u
 
 #[test]
 fn reads_and_writes_are_linearizable_while_the_slot_moves() {
-    let seeds = std::env::var("MUSTER_SEEDS").map_or(1000, |seeds| seeds.parse().unwrap());
-    let (failed, moves, answered) = first_failure(0..seeds, Broken::Nothing);
+    let (failed, moves, answered) = first_failure(seeds::all(0..1_000), Broken::Nothing);
     assert_eq!(failed, None, "the seed of a schedule that breaks a promise");
-    assert!(moves as u64 > seeds && answered as u64 > 6 * seeds, "{moves} moves, {answered} answers");
+    assert!(moves > 1_000 && answered > 6_000 || !seeds::are_default(), "{moves} moves, {answered} answers");
 }
 
 #[test]

@@ -3,8 +3,8 @@
 //! Every run executes the same script: the nodes form a cluster, and clients write until segments, snapshots and purges
 //! of the log have happened. After the failure the node restarts, and the checkers check the record.
 //!
-//! `MUSTER_SYNCS=1..999` tries all syncs, and `MUSTER_SYNCS=7..8` only one. `MUSTER_SEEDS` sets the number or the range
-//! of seeds, which determine the delays of the network and the fate of unsynced sectors.
+//! `MUSTER_SYNCS=1..999` tries all syncs, and `MUSTER_SYNCS=7..8` only one. `MUSTER_SEED` selects the seeds,
+//! which determine the delays of the network and the fate of unsynced sectors.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, reason = "tests")]
 
 use std::ops::Range;
@@ -21,6 +21,7 @@ use muster_test_support::checkers;
 use muster_test_support::history::operation::{Call, Condition, Freshness, Seen};
 use muster_test_support::history::record::{Copy, Injection, Record};
 use muster_test_support::history::script::Executor;
+use muster_test_support::seeds;
 
 /// The distance between the tested syncs.
 const STRIDE: usize = 5;
@@ -180,13 +181,8 @@ fn range(given: &str) -> Option<Range<u64>> {
     Some(from.parse().expect("a number")..to.parse().expect("a number"))
 }
 
-fn seeds() -> Range<u64> {
-    let given = std::env::var("MUSTER_SEEDS").unwrap_or_default();
-    range(&given).unwrap_or_else(|| 1..given.parse().unwrap_or(1) + 1)
-}
-
 fn fail_at_syncs(count: usize, node: usize) {
-    for seed in seeds() {
+    for seed in seeds::all([1]) {
         let (_, syncs) = script(seed, count, None);
         let syncs = syncs[node];
         assert!(syncs > 60, "{syncs}");
@@ -199,7 +195,7 @@ fn fail_at_syncs(count: usize, node: usize) {
         for (sync, moment) in chosen.flat_map(|sync| [(sync, Moment::Before), (sync, Moment::After)]) {
             let (record, _) = script(seed, count, Some(Crash { node, sync, moment }));
             let what: Vec<String> = checkers::check(&record).iter().take(5).map(ToString::to_string).collect();
-            let reproduce = format!("MUSTER_SEEDS={seed}..{} MUSTER_SYNCS={sync}..{}", seed + 1, sync + 1);
+            let reproduce = format!("MUSTER_SEED={seed} MUSTER_SYNCS={sync}..{}", sync + 1);
             assert!(what.is_empty(), "{reproduce} n{node} of {count}, {moment:?}: {what:#?}\n{:?}", record.injections);
         }
     }

@@ -12,6 +12,7 @@ use muster_sim::ring::RingClient;
 use muster_sim::scene::{ask, put, run_for, spawn_on, start_cluster, until};
 use muster_store::model::Author;
 use muster_test_support::history::ring::RingWrite;
+use muster_test_support::seeds;
 use tokio::time::{Instant, sleep};
 
 fn wait_for_voters(cluster: &mut Cluster, count: usize) {
@@ -21,7 +22,7 @@ fn wait_for_voters(cluster: &mut Cluster, count: usize) {
 
 #[test]
 fn an_impatient_operator_loses_nothing() {
-    for seed in 1..=2 {
+    for seed in seeds::all(1..=2) {
         run(seed, Signals::Current).unwrap_or_else(|story| panic!("seed {seed}: {story}"));
     }
 }
@@ -33,7 +34,9 @@ fn with_the_old_readiness_the_operator_breaks_the_cluster() {
 
 #[test]
 fn an_operator_who_believes_the_signals_loses_nothing() {
-    run_under_faults(1, Signals::Current).unwrap_or_else(|story| panic!("{story}"));
+    for seed in seeds::all([1]) {
+        run_under_faults(seed, Signals::Current).unwrap_or_else(|story| panic!("seed {seed}: {story}"));
+    }
 }
 
 #[test]
@@ -44,14 +47,16 @@ fn with_the_signals_of_3_8_that_operator_stops_the_writes() {
 
 #[test]
 fn restores_never_leave_two_clusters() {
-    for seed in 1..=2 {
+    for seed in seeds::all(1..=2) {
         run_with_restores(seed).unwrap_or_else(|story| panic!("seed {seed}: {story}"));
     }
 }
 
 #[test]
 fn a_replaced_cluster_stops_serving_wherever_it_returns() {
-    run_with_takeovers(1).unwrap_or_else(|story| panic!("{story}"));
+    for seed in seeds::all([1]) {
+        run_with_takeovers(seed).unwrap_or_else(|story| panic!("seed {seed}: {story}"));
+    }
 }
 
 #[test]

@@ -5,6 +5,7 @@ use muster_server::lifecycle::parts::BrokenRule;
 use muster_sim::cluster::Cluster;
 use muster_sim::operator::{Rollback, run_with_failovers, run_with_rollbacks};
 use muster_sim::scene::{ask, put, run_for, until};
+use muster_test_support::seeds;
 
 /// Restores n0 and n1 to one moment and n2 to a later moment, and lets n0 and n1 accept writes without n2.
 fn fork(between_copies: impl FnOnce(&mut Rollback), before_start: impl FnOnce(&mut Rollback)) -> Rollback {
@@ -105,7 +106,7 @@ fn a_lost_history_with_a_later_term_wins_no_election() {
 
 #[test]
 fn random_restores_lose_no_later_write() {
-    for seed in [2, 6] {
+    for seed in seeds::all([2, 6]) {
         run_with_rollbacks(seed).unwrap_or_else(|story| panic!("seed {seed}: {story}"));
     }
 }
@@ -276,5 +277,7 @@ fn an_old_disk_advises_no_recovery_while_another_voter_only_has_a_duplicate() {
 
 #[test]
 fn a_random_failover_leaves_equal_replicas() {
-    run_with_failovers(1).unwrap_or_else(|story| panic!("{story}"));
+    for seed in seeds::all([1]) {
+        run_with_failovers(seed).unwrap_or_else(|story| panic!("seed {seed}: {story}"));
+    }
 }

@@ -1,9 +1,8 @@
-//! Random runs of whole nodes. `MUSTER_SEEDS` sets the number of seeds, or their range, such as `7..8`.
+//! Random runs of whole nodes. `MUSTER_SEED` selects other seeds.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, reason = "tests")]
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
-use std::ops::Range;
 use std::sync::Arc;
 
 use muster_sim::archive::copies;
@@ -15,23 +14,13 @@ use muster_sim_runtime::{Simulation, disk};
 use muster_store::options::StorageOptions;
 use muster_store::storage::Storage;
 use muster_test_support::history::control::Control as ClientControl;
-
-/// The default number of seeds. `testing/sim/cargo run` can run more.
-const SEEDS: u64 = 5;
-
-fn seeds() -> Range<u64> {
-    let given = std::env::var("MUSTER_SEEDS").unwrap_or_default();
-    match given.split_once("..") {
-        Some((from, to)) => from.parse().expect("a seed")..to.parse().expect("a seed"),
-        None => 1..given.parse().unwrap_or(SEEDS) + 1,
-    }
-}
+use muster_test_support::seeds;
 
 fn run_without_violation(plan: &Plan) -> Report {
     let report = run(plan);
     let seed = plan.seed;
     let what = report.violations.iter().take(5).map(ToString::to_string).collect::<Vec<_>>();
-    assert!(what.is_empty(), "MUSTER_SEEDS={seed}..{}:\n{}\n{what:#?}", seed + 1, report.log.join("\n"));
+    assert!(what.is_empty(), "seed {seed}:\n{}\n{what:#?}", report.log.join("\n"));
     report
 }
 
@@ -39,7 +28,7 @@ fn run_without_violation(plan: &Plan) -> Report {
 fn acknowledged_writes_are_never_lost() {
     let mut acked = 0;
     let mut faults = BTreeSet::new();
-    for seed in seeds() {
+    for seed in seeds::all(1..=5) {
         let report = run_without_violation(&Plan { seed, ..Plan::default() });
         acked += report.record.operations.iter().filter(|done| done.acked().is_some()).count();
         for injection in &report.record.injections {
@@ -49,7 +38,7 @@ fn acknowledged_writes_are_never_lost() {
         println!("seed {seed}: {:016x}, {}", report.trace, report.record.counts());
     }
     assert!(acked > 100, "{acked}");
-    assert!(seeds().count() < SEEDS as usize || faults.len() > 8, "{faults:?}");
+    assert!(faults.len() > 8 || !seeds::are_default(), "{faults:?}");
 }
 
 #[test]

@@ -4,6 +4,7 @@
 use muster_sim::cluster::Cluster;
 use muster_sim::scene::{ask, put, run_for, start_cluster, until};
 use muster_test_support::history::operation::Seen;
+use muster_test_support::seeds;
 
 /// The delay in milliseconds. A response takes 80 to 200 ms, and a lease is 300 ms.
 const DELAY: std::ops::RangeInclusive<u64> = 40..=100;
@@ -12,7 +13,7 @@ const IDLE: u64 = 10_000;
 
 #[test]
 fn slow_machines_elect_a_leader_and_keep_it() {
-    for (seed, count) in (1..=4).flat_map(|seed| [(seed, 3), (seed, 5)]) {
+    for (seed, count) in seeds::all(1..=4).into_iter().flat_map(|seed| [(seed, 3), (seed, 5)]) {
         let mut cluster = start_cluster(seed, count);
         for (from, to) in (0..count).flat_map(|from| (0..count).map(move |to| (from, to))) {
             cluster.sim.link(from, to, |link| link.delay = DELAY);

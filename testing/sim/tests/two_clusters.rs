@@ -154,7 +154,7 @@ fn two_clusters_stay_apart_and_grow_while_they_exchange_addresses() {
 #[test]
 #[ignore = "repeats its scene for many seeds"]
 fn two_clusters_stay_apart_with_many_seeds() {
-    (2..=16).for_each(exchange_addresses_and_grow);
+    muster_test_support::seeds::all(2..=16).into_iter().for_each(exchange_addresses_and_grow);
 }
 
 #[test]

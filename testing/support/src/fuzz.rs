@@ -1,7 +1,6 @@
 //! Runs fuzz targets with their saved inputs and with random mutations of these.
 //!
-//! `MUSTER_FUZZ` is the number of mutations for each target, `MUSTER_FUZZ_TARGET` selects one target, and
-//! `MUSTER_FUZZ_SEED` is the random seed.
+//! `MUSTER_FUZZ` is the number of mutations for each target, and `MUSTER_FUZZ_TARGET` selects one target.
 
 use std::fs;
 use std::path::Path;
@@ -52,15 +51,16 @@ pub fn run_all(targets: &[Target], inputs: impl Fn(&str) -> Vec<Vec<u8>>, few: i
         }
         let runs = wanted.unwrap_or_else(|| few(target));
         let began = Instant::now();
-        run_mutated(target, *run, &inputs(target), runs);
+        for seed in crate::seeds::all([1]) {
+            run_mutated(target, *run, &inputs(target), runs, seed);
+        }
         let seconds = began.elapsed().as_secs_f64();
-        eprintln!("{target}: {runs} executions in {seconds:.1} s");
+        eprintln!("{target}: {runs} executions for each seed, in {seconds:.1} s");
     }
 }
 
 /// Runs a target with mutated inputs.
-fn run_mutated(target: &str, run: fn(&[u8]), inputs: &[Vec<u8>], runs: u64) {
-    let seed = std::env::var("MUSTER_FUZZ_SEED").map_or(1, |value| value.parse().expect("a number"));
+fn run_mutated(target: &str, run: fn(&[u8]), inputs: &[Vec<u8>], runs: u64, seed: u64) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let mut bytes: Vec<u8> = Vec::new();
     for round in 0..runs {

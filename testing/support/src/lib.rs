@@ -4,5 +4,6 @@
 pub mod checkers;
 pub mod fuzz;
 pub mod history;
+pub mod seeds;
 pub mod stand_in;
 pub mod transcript;

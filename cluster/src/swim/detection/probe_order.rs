@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn each_member_is_probed_once_a_round() {
-        for seed in 0..50 {
+        for seed in muster_test_support::seeds::all(0..50) {
             let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
             let mut probe_order = probe_order(10, &mut rng);
             let first: BTreeSet<_> = (0..5).filter_map(|_| probe_order.next_probe_target(&mut rng)).collect();

@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn scans_of_old_and_new_snapshots_agree_with_a_map() {
         let name = |number: u8| [&[b'q', number / 2][..], &[0][..usize::from(number % 2)]].concat();
-        for seed in 0..4 {
+        for seed in muster_test_support::seeds::all(0..4) {
             let mut random = StdRng::seed_from_u64(seed);
             let dir = tempfile::tempdir().unwrap();
             let engine = Engine::open(dir.path(), &crate::options::StorageOptions::small()).unwrap();

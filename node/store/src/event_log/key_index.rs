@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn no_event_is_omitted_at_any_size() {
-        let mut dice = StdRng::seed_from_u64(1);
+        let mut dice = StdRng::seed_from_u64(muster_test_support::seeds::first(1));
         let mut key = || dice.random_range(0..1_500).to_string();
         let keys = Vec::from_iter((0..2_000).map(|_| key()));
         for max_bytes in [usize::MAX, 20_000, 5_000, 1_500] {

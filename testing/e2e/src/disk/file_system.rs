@@ -368,7 +368,7 @@ mod tests {
     fn a_torn_write_leaves_whole_sectors() {
         let mut torn = 0;
         let mut whole = 0;
-        for seed in 0..50 {
+        for seed in muster_test_support::seeds::all(0..50) {
             let mut disk = FileSystem::new(1 << 20);
             let number = disk.create(ROOT, name("file"), file()).unwrap();
             disk.write(number, 0, &[1; 4096]).unwrap();
@@ -386,7 +386,7 @@ mod tests {
             torn += lost.torn;
             whole += 2 - lost.writes;
         }
-        assert!(torn > 5 && whole > 5, "{torn} torn, {whole} whole");
+        assert!(torn > 5 && whole > 5 || !muster_test_support::seeds::are_default(), "{torn} torn, {whole} whole");
     }
 
     #[test]

@@ -14,6 +14,7 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::disk::{CrashPoint, Disk};
 use muster_e2e::figures::figure;
 use muster_e2e::{Cluster, Plan, until};
+use muster_test_support::seeds;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -60,7 +61,7 @@ impl SingleNode {
         let disk = Arc::new(Disk::mount().unwrap());
         std::os::unix::fs::symlink(disk.path(), cluster.nodes[0].dir()).unwrap();
         let sent = BTreeMap::new();
-        let rng = StdRng::seed_from_u64(seed);
+        let rng = StdRng::seed_from_u64(seeds::first(seed));
         let met = BTreeSet::new();
         Self { cluster, disk, sent, rng, kept, met }
     }

@@ -1,7 +1,7 @@
 //! Sends the same random requests to the real etcd and to Muster, over gRPC and over JSON, and compares the responses.
 //!
 //! ```sh
-//! MUSTER_ETCD_REQUESTS=2000000 MUSTER_ETCD_SEED=7 cargo test --release -p muster-e2e differential -- --ignored
+//! MUSTER_ETCD_REQUESTS=2000000 MUSTER_SEED=7 cargo test --release -p muster-e2e differential -- --ignored
 //! ```
 
 use std::collections::BTreeMap;
@@ -12,6 +12,7 @@ use muster_e2e::{Plan, http};
 use muster_etcd_wire::json::Json;
 use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Code, Message, Method, Status, Stream};
+use muster_test_support::seeds;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use ring::digest::{SHA256, digest};
@@ -48,7 +49,7 @@ struct Trial {
 #[ignore = "needs etcd"]
 async fn etcd_and_muster_give_the_same_responses() {
     let setting = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let seed = setting("MUSTER_ETCD_SEED").unwrap_or(1);
+    let seed = seeds::first(1);
     let (etcd, cluster) = tokio::join!(Etcd::single(), super::empty(1));
     // The test compacts by itself.
     cluster.client().admin().set_config("history_keep", "1000h").await.unwrap();
@@ -93,9 +94,10 @@ async fn etcd_and_muster_give_the_same_responses_after_a_restore() {
     std::fs::write(&file, bump_revision(&saved, last, restored)).unwrap();
     etcd.restore(&file).await;
 
-    let generator = Generator { random: StdRng::seed_from_u64(1), revision: restored };
+    let seed = seeds::first(1);
+    let generator = Generator { random: StdRng::seed_from_u64(seed), revision: restored };
     let servers = [Server::new(etcd.endpoint()).await, muster];
-    let mut trial = Trial { servers, generator, seed: 1, compacted: restored, seen: BTreeMap::new() };
+    let mut trial = Trial { servers, generator, seed, compacted: restored, seen: BTreeMap::new() };
     let mut watches = Vec::new();
     for revision in [0, last - 1, restored - 1, restored, restored + 1] {
         let read = RangeRequest { revision, ..prefix("a") };

@@ -1,4 +1,4 @@
-//! Short torture runs with fixed seeds, which also keep the torture itself working. `docs/internals/testing.md`
+//! Short torture runs with default seeds, which also keep the torture itself working. `docs/internals/testing.md`
 //! describes longer runs.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
@@ -10,8 +10,10 @@ use muster_e2e::disk::Disk;
 use muster_e2e::netns::Net;
 use muster_e2e::torture::{Plan, run};
 use muster_test_support::history::control::Control;
+use muster_test_support::seeds;
 
 async fn torture(seed: u64, faults: &[&str], disks: bool) {
+    let seed = seeds::first(seed);
     Net::new(1).expect("this test needs root and network namespaces");
     let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
     // At least 12 s of faults, plus the time to recover from each.

@@ -6,13 +6,14 @@ use muster_sim::faults::{isolate, repair};
 use muster_sim::ring::unserved;
 use muster_sim::scene::{self, start_cluster};
 use muster_test_support::history::operation::{Call, Condition};
+use muster_test_support::seeds;
 
 use super::*;
 
 /// Otherwise, former owners could form a majority after a power failure of all nodes, and return old values.
 #[test]
 fn a_power_failure_takes_no_layout_back() {
-    for seed in 1..=5 {
+    for seed in seeds::all(1..=5) {
         let cluster = &mut start_cluster(seed, 3);
         perform(cluster, 0, "key", put("value"));
         let used = [0, 1, 2].map(|node| copy(cluster, node).layout.version);

@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn the_search_agrees_with_trying_all_orders() {
-        let mut rng = StdRng::seed_from_u64(1);
+        let mut rng = StdRng::seed_from_u64(crate::seeds::first(1));
         let mut found = [0, 0];
         for _ in 0..3_000 {
             let count = rng.random_range(1..7);

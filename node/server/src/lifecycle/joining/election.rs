@@ -217,7 +217,7 @@ mod tests {
             (4, 3, 1, false),
             (6, 3, 3, false),
         ] {
-            for seed in 0..500 {
+            for seed in muster_test_support::seeds::all(0..500) {
                 let mut rng = StdRng::seed_from_u64(seed);
                 let mut world = World::of(nodes, expects, named, needs_all);
                 for _ in 0..rng.random_range(0..200) {

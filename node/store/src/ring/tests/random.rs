@@ -1,5 +1,5 @@
 //! The ring's store beside a map, while a seed decides how its background jobs [interleave](crate::threads::tests) and where
-//! the process crashes. `SEEDS=100..200` runs other seeds.
+//! the process crashes. `MUSTER_SEED=100..200` runs other seeds.
 
 use tempfile::TempDir;
 

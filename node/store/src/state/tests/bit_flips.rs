@@ -4,7 +4,7 @@
 //! The bits are random. Their number for each file and the seed can be set:
 //!
 //! ```sh
-//! MUSTER_FLIPS=100000 MUSTER_FLIPS_SEED=7 cargo test --workspace --lib flips -- --nocapture
+//! MUSTER_FLIPS=100000 MUSTER_SEED=7 cargo test --workspace --lib flips -- --nocapture
 //! ```
 //!
 
@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lsm_tree::AbstractTree;
+use muster_test_support::seeds;
 use rand::rngs::StdRng;
 use rand::seq::index::sample;
 use rand::{RngExt, SeedableRng};
@@ -240,7 +241,7 @@ fn flip_all(name: &str, build: impl Fn(&Path)) {
     let dir = tempfile::tempdir().unwrap();
     build(dir.path());
     let good = files(dir.path());
-    let seed = told("MUSTER_FLIPS_SEED", rand::random());
+    let seed = seeds::first(rand::random());
     let mut chance = StdRng::seed_from_u64(seed);
     let mut fates = BTreeMap::<Fate, usize>::new();
     let mut wrong = Vec::new();
@@ -288,7 +289,7 @@ fn a_bit_that_flips_in_use_never_gives_a_wrong_answer() {
     let dir = tempfile::tempdir().unwrap();
     grown(dir.path());
     let good = files(dir.path());
-    let seed = told("MUSTER_FLIPS_SEED", rand::random());
+    let seed = seeds::first(rand::random());
     let mut chance = StdRng::seed_from_u64(seed);
     let tables: Vec<_> =
         good.iter().filter(|(path, _)| path.iter().any(|part| part == "tables" || part == "values")).collect();

@@ -2,7 +2,7 @@
 //! reads, compactions, crashes and snapshots. The seed also decides which background jobs run, how they
 //! [interleave](crate::threads::tests), and where the process crashes.
 //!
-//! `SEEDS=100..200` runs other seeds.
+//! `MUSTER_SEED=100..200` runs other seeds.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
