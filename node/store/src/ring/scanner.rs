@@ -77,8 +77,10 @@ mod tests {
         let scanner = Scanner::start().unwrap();
         assert!(scanner.run::<()>(|| panic!("a damaged table")).await.is_err());
         let nice = || Ok(getpriority_process(None).unwrap());
-        let lowered_by = if cfg!(target_os = "linux") { 10 } else { 0 };
-        assert_eq!(scanner.run(nice).await, nice().map(|own| (own + lowered_by).min(19)));
+        assert_eq!(
+            scanner.run(nice).await,
+            nice().map(|own| if cfg!(target_os = "linux") { own.max(10) } else { own })
+        );
     }
 
     #[tokio::test]

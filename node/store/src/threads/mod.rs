@@ -33,5 +33,7 @@ pub fn run_blocking_in_place<T>(run: impl FnOnce() -> T) -> T {
 pub(crate) fn lower_thread_priority() {
     // Only Linux applies the priority to a single thread. Elsewhere it would slow down the whole process.
     #[cfg(target_os = "linux")]
-    let _: Result<_, _> = rustix::process::setpriority_process(None, 10);
+    if rustix::process::getpriority_process(None).is_ok_and(|nice| nice < 10) {
+        let _: Result<_, _> = rustix::process::setpriority_process(None, 10);
+    }
 }
