@@ -26,6 +26,10 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      # The gate installs ESLint with it.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - name: Run the gate as root, for network namespaces and simulated disks
         run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
