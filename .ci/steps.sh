@@ -10,6 +10,7 @@ unset CARGO_TARGET_DIR
 
 # The ignored tests that the gate runs.
 differential_tests='test(etcd::differential::)'
+roles_tests='test(each_call_allows_exactly_the_callers)'
 torture_tests='test(/^faults::torture::no_write_is_lost_(when_processes|in_network|when_power)/)'
 
 skip() { # skip REASON: ends the step
