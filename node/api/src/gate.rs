@@ -6,6 +6,7 @@
 //!
 //! - Each check uses this node's current copy of the users, so a watch ends when its permission is revoked.
 //! - A request is checked again after each wait: for its body, for newer data, or for a lock.
+//! - A stream, a long poll or a wait for a lock ends when its token from `/login` expires.
 //! - A write to the log carries its [`Author`], and the replicas check it again when they
 //!   [apply](muster_store::model::auth::access) it.
 //! - A node that was down or partitioned may have outdated users, so it [contacts the
@@ -33,7 +34,7 @@ use muster_store::state::Reader;
 use muster_store::trace;
 use muster_store::trace::Phase;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::audit::{self, Action};
 use super::login::{self, Authenticator, Login};
@@ -42,6 +43,8 @@ use super::throttle::PasswordThrottle;
 /// How long a login waits for this node to apply the latest changes to users and roles. After this timeout, the login
 /// is checked against this node's possibly outdated copy of them.
 const USERS_SYNC_TIMEOUT: Duration = Duration::from_millis(250);
+/// How often a waiting call compares its token with the wall clock, which may jump. Events are checked one by one.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The request size limit for a user who has no permissions.
 const MAX_UNPRIVILEGED_REQUEST: usize = 64 << 10;
 
@@ -68,6 +71,8 @@ pub(super) enum Denial {
     Access(#[from] AccessError),
     #[error("{0}")]
     Forbidden(String),
+    #[error("the token has expired; log in again")]
+    TokenExpired,
     #[error("{0}")]
     Invalid(&'static str),
     #[error("too many logins are pending; retry a little later")]
@@ -325,7 +330,7 @@ impl AuthGate {
         allowed
     }
 
-    /// Refuses a caller whose token has expired since its stream was opened.
+    /// Refuses a caller whose token, of either API, has expired since its stream was opened.
     pub(super) fn check_token_not_expired(&self, caller: &Caller) -> Result<(), Denial> {
         match &caller.login {
             Some(login) if self.is_auth_enabled() && self.authenticator.has_expired(login, &self.users()) => {
@@ -333,6 +338,12 @@ impl AuthGate {
             }
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// Returns how long the caller's token from `/login` stays valid, or `None` if no such token limits the caller.
+    pub(super) fn token_time_left(&self, caller: &Caller) -> Option<Duration> {
+        let left = self.authenticator.token_time_left(caller.login.as_ref()?)?;
+        self.is_auth_enabled().then_some(left)
     }
 
     /// Checks that the caller has the given privilege level. From here on, the request is charged to a verified user.
@@ -377,6 +388,18 @@ impl AuthGate {
     /// Checks that the caller may read `keys` in the Raft-replicated keyspace.
     pub(super) fn check_read_access(&self, caller: &Caller, keys: &Keys) -> Result<(), Denial> {
         self.check_key_access(caller, Access::Read, KeyspaceKind::Kv, || keys.clone())
+    }
+
+    /// Like [`Self::check_read_access`], for a call that may have waited for new data. Its token from `/login` must
+    /// still be valid.
+    pub(super) fn check_token_and_read_access(&self, caller: &Caller, keys: &Keys) -> Result<(), Denial> {
+        self.check_login_token(caller)?;
+        self.check_read_access(caller, keys)
+    }
+
+    /// Refuses a caller whose token from `/login` has expired since the call began.
+    pub(super) fn check_login_token(&self, caller: &Caller) -> Result<(), Denial> {
+        if self.token_time_left(caller) == Some(Duration::ZERO) { Err(Denial::TokenExpired) } else { Ok(()) }
     }
 
     /// Checks that the caller may run `operation`. Keys attached to the operation's leases are not checked here. The
@@ -467,6 +490,28 @@ impl AuthGate {
                 result = &mut wait => return Ok(result),
             }
         }
+    }
+
+    /// Like [`Self::run_while_authorized`], but also cancels the wait when the caller's token from `/login` expires.
+    pub(super) async fn run_while_logged_in<T>(
+        &self,
+        caller: &Caller,
+        allow: impl Fn() -> Result<(), Denial>,
+        wait: impl Future<Output = T>,
+    ) -> Result<T, Denial> {
+        let mut wait = pin!(self.run_while_authorized(allow, wait));
+        while let Some(left) = self.token_time_left(caller) {
+            if left.is_zero() {
+                return Err(Denial::TokenExpired);
+            }
+            tokio::select! {
+                biased;
+                result = &mut wait => return result,
+                // Boxed, so that the streams of other callers need no memory for a timer.
+                () = Box::pin(sleep(left.min(EXPIRY_CHECK_INTERVAL))) => {}
+            }
+        }
+        wait.await
     }
 
     /// Changes users or roles and writes an audit log entry. The caller must already be authorized.

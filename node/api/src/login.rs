@@ -54,6 +54,9 @@ pub(super) struct Login {
 /// A token that was valid when it was checked.
 struct Token {
     credentials: Vec<u8>,
+    /// The Unix time from which a token from `/login` is refused. `None` for a token of etcd's API, whose clients do not
+    /// renew it on an open stream.
+    expires_at: Option<Duration>,
     /// With `--secret`: the secret file, and the entry in it that signed the token.
     signed_by: Option<(SecretFile, EntryName)>,
 }
@@ -195,13 +198,13 @@ impl Authenticator {
         let signer = users.users.get(name)?.secrets.signer;
         let mut keys = self.token_signing_keys(&signer).into_iter();
         let (secret, _) = keys.find(|(_, key)| hmac::verify(key, &claim, &signature).is_ok())?;
-        let expires = end >> 1;
+        let expires_at = Duration::from_secs((end >> 1) + 1);
         let slides = end & 1 == 1;
-        if self.clock.now().as_secs() > expires {
+        if self.clock.now() >= expires_at {
             return None;
         }
         let signed_by = self.secret.clone().map(|file| (file, secret));
-        let token = Token { credentials: credentials.to_vec(), signed_by };
+        let token = Token { credentials: credentials.to_vec(), expires_at: (!slides).then_some(expires_at), signed_by };
         let login = Login { name: name.into(), signer, token: Some(Arc::new(token)) };
         if slides {
             self.cache_login(credentials, &login);
@@ -214,6 +217,11 @@ impl Authenticator {
         let Some(token) = &login.token else { return false };
         self.lookup_cached_login(&token.credentials, users).is_none()
             && self.check_token(&token.credentials, users).is_none()
+    }
+
+    /// Returns how long a token from `/login` stays valid, and `None` for any other login.
+    pub(super) fn token_time_left(&self, login: &Login) -> Option<Duration> {
+        Some(login.token.as_ref()?.expires_at?.saturating_sub(self.clock.now()))
     }
 
     /// Takes a permit that counts toward the limit on pending logins. The caller must acquire the permit before it

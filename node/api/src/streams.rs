@@ -37,9 +37,11 @@ pub(crate) fn end_with<T: 'static>(
     items.boxed_local()
 }
 
-/// Waits until the caller's user is deleted, or its credentials are revoked. Never returns for a caller without a user.
-pub(crate) async fn wait_until_user_is_gone(app: Arc<AppState>, caller: Caller) -> Denial {
+/// Waits until the caller's user is deleted, its credentials are revoked, or its token from `/login` expires. Never
+/// returns for a caller without a user.
+pub(crate) async fn wait_until_login_ends(app: Arc<AppState>, caller: Caller) -> Denial {
     let allow = || if caller.name().is_some() { caller.rights(&app.gate.users()).map(drop) } else { Ok(()) };
-    let Err(denial) = app.gate.run_while_authorized(allow, std::future::pending::<std::convert::Infallible>()).await;
+    let Err(denial) =
+        app.gate.run_while_logged_in(&caller, allow, std::future::pending::<std::convert::Infallible>()).await;
     denial
 }

@@ -193,6 +193,7 @@ impl LockBuilder {
                 None => timeout_at(until, descriptors::reserve_for_poll()).await.ok().flatten(),
             };
             let started = Instant::now();
+            let login = self.client.shared.transport.login();
             let error = match self
                 .client
                 .send_with_retries(&request, Destination::Leader, Some(self.limit(wait + LONG_POLL_DURATION, until)))
@@ -205,6 +206,10 @@ impl LockBuilder {
 
             // `LockHeld` means that the lock is still taken, and `NotFound` that the lease has ended.
             let code = error.as_ref().and_then(Error::code);
+            // The old token has expired during the poll. The lease keeps its position in the queue.
+            if code == Some(ErrorCode::Unauthenticated) && login != self.client.shared.transport.login() {
+                continue;
+            }
             if let Some(error) = error {
                 let may_help = error.is_temporary() || matches!(code, Some(ErrorCode::LockHeld | ErrorCode::NotFound));
                 // A proxy's temporary error is retried for the whole poll, so an early one is final.

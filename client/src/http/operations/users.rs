@@ -37,7 +37,9 @@ impl Admin<'_> {
 }
 
 impl Client {
-    /// Makes this client and its clones use another token from now on, also for their locks, leases and watches.
+    /// Makes this client and its clones use another token from now on, also for their locks, leases and watches. Call it
+    /// before the old token expires: they then continue without a gap, and otherwise fail with
+    /// [`ErrorCode::Unauthenticated`].
     ///
     /// # Errors
     /// [`Error::Invalid`] if the token has characters that no token has.

@@ -14,11 +14,9 @@ use uuid::Uuid;
 
 use super::read::Freshness;
 use super::write::CallFuture;
-#[cfg(doc)]
-use crate::api::ErrorCode;
 use crate::api::quantity::Span;
 use crate::api::watch::{Event, Progress};
-use crate::api::{ErrorBody, Key};
+use crate::api::{ErrorBody, ErrorCode, Key};
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
@@ -47,7 +45,8 @@ pub struct WatchBuilder {
 ///
 /// The watch reconnects by itself, to any node and for as long as it takes. It ends only after yielding an error:
 /// [`Error::Compacted`] if it has fallen behind the history, [`Error::ClusterReplaced`], or a permanent refusal such as
-/// [`ErrorCode::Forbidden`].
+/// [`ErrorCode::Forbidden`]. When its token expires, it resumes with the one from [`Client::set_token`], or else ends
+/// with [`ErrorCode::Unauthenticated`].
 ///
 /// ```no_run
 /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
@@ -120,6 +119,8 @@ enum DisconnectReason {
     InvalidEvent,
     #[error("the node has no leader")]
     NoLeader,
+    #[error("the login is no longer valid")]
+    LoginEnded,
     /// The node ended the watch with this message.
     #[error("{0}")]
     Node(String),
@@ -252,6 +253,8 @@ impl ReconnectingWatch {
                     self.connection = Some(connection);
                     return Ok(message);
                 }
+                // The node is healthy, and the client may have a new token.
+                Err(DisconnectReason::LoginEnded) => sleep(RECONNECT_DELAY).await,
                 Err(why) => {
                     log::info!("watch disconnected from {}: {why}", connection.endpoint);
                     connection.body.avoid_address();
@@ -345,6 +348,9 @@ impl ReconnectingWatch {
                 let error = serde_json::from_slice(data).ok().map(|body: ErrorBody| body.error);
                 return match error.as_ref().and_then(|error| error.oldest_revision) {
                     Some(oldest) => Err(Error::Compacted { oldest }),
+                    None if error.as_ref().is_some_and(|error| error.code == ErrorCode::Unauthenticated) => {
+                        Ok(Err(DisconnectReason::LoginEnded))
+                    }
                     None => Ok(Err(DisconnectReason::Node(error.map(|error| error.message).unwrap_or_default()))),
                 };
             }

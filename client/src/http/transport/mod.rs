@@ -27,7 +27,8 @@ use uuid::Uuid;
 
 pub(crate) use self::activity::Activity;
 use self::activity::Exchange;
-use self::failure::{SendError, Step};
+pub(crate) use self::failure::SendError;
+use self::failure::Step;
 pub(crate) use self::incoming::ResponseBody;
 use self::pool::{NEXT_ADDRESS_DELAY, Pool};
 use self::resolver::{Lookup, system_lookup};
@@ -226,6 +227,11 @@ impl Transport {
     pub(crate) fn set_login(&self, login: &Login) -> Result<(), Error> {
         *self.authorization.lock().unwrap_or_else(PoisonError::into_inner) = Some(login.to_header_value()?);
         Ok(())
+    }
+
+    /// Returns the current password or token, for noticing that the application has replaced it.
+    pub(crate) fn login(&self) -> Option<HeaderValue> {
+        self.authorization.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Parses a node's address that the user has configured.

@@ -170,7 +170,7 @@ async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Byte
         wait: None,
         timeout: MAX_WAIT,
     };
-    let locked = gate.run_while_authorized(allow, keyspace.acquire_lock(&request));
+    let locked = gate.run_while_logged_in(&call.caller, allow, keyspace.acquire_lock(&request));
     // Enforce the deadline here, because a hung or partitioned client will not cancel its call.
     let locked = timeout(call.client_timeout.unwrap_or(Duration::MAX), locked).await;
     let locked = locked.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))?;

@@ -35,6 +35,7 @@ impl From<Denial> for Status {
         match denial {
             Denial::Access(error) => error.to_status(),
             Denial::Forbidden(_) => Self::DENIED,
+            Denial::TokenExpired => Self::INVALID_TOKEN,
             Denial::Invalid(why) => Self::new(Code::InvalidArgument, why),
             Denial::Overloaded | Denial::TooManyGuesses => Self::OVERLOADED,
             Denial::Read(error) => error.to_status(),

@@ -381,11 +381,11 @@ pub(super) async fn end_streams_without_leader(app: Weak<AppState>) {
     }
 }
 
-/// Waits until the node stops, the caller's user is deleted or, if `needs_leader` is set, the node loses its leader.
+/// Waits until the node stops, the caller's login ends or, if `needs_leader` is set, the node loses its leader.
 async fn wait_for_end_of_stream(app: Arc<AppState>, caller: Caller, needs_leader: bool) -> Status {
     tokio::select! {
         closed = app.keyspace.wait_until_closed() => to_status(closed),
-        denial = streams::wait_until_user_is_gone(app.clone(), caller) => denial.into(),
+        denial = streams::wait_until_login_ends(app.clone(), caller) => denial.into(),
         () = app.etcd.leader_lost.notified(), if needs_leader => Status::NO_LEADER,
     }
 }

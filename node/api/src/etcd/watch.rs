@@ -268,6 +268,7 @@ impl WatchStream {
     /// Queues the responses for a batch, or cancels the watch if it was compacted or has lost its permission.
     fn queue_batch(&mut self, id: i64, batch: BatchResult) -> Result<(), Status> {
         let Some(open) = self.open.get_mut(&id) else { return Ok(()) };
+        self.call.app.gate.check_login_token(&self.call.caller)?;
         if let Err(denial) = self.call.app.gate.check_read_access(&self.call.caller, &open.keys) {
             self.cancel_watch(WatchResponse {
                 cancel_reason: Status::from(denial).to_string(),

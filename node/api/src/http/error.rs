@@ -236,6 +236,7 @@ impl From<Denial> for ApiError {
         let code = match denial {
             Denial::Access(error) => return Rejection::Denied(error).into(),
             Denial::Forbidden(_) => ErrorCode::Forbidden,
+            Denial::TokenExpired => ErrorCode::Unauthenticated,
             Denial::Invalid(_) => ErrorCode::BadRequest,
             Denial::Overloaded | Denial::TooManyGuesses => ErrorCode::Overloaded,
             Denial::Read(error) => return error.into(),

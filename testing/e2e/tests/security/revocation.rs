@@ -237,28 +237,6 @@ async fn a_session_refuses_other_users_and_other_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_expired_token_keeps_its_watches_but_creates_no_more() {
-    let scene = Scene::start().await;
-    scene.grant_lease(1).await;
-    let Token { token, .. } = scene.root.http.post(scene.url("/login"), &json!({"ttl": "2s"})).ok().await.json();
-    let mut client = connect(scene.url("")).await.unwrap();
-    client.metadata.insert("token", token.parse().unwrap());
-    let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
-    let (mut watches, _) = watch(&client, create.clone()).await;
-    let mut renewals = client.start_bidi_stream(Method::LeaseKeepAlive).await.unwrap();
-    let is_refused =
-        async || client.call_unary::<RangeResponse>(Method::Range, &muster_e2e::etcd::prefix("k")).await.err();
-    eventually("the token expires", SOON, is_refused).await;
-
-    watches.send(&WatchRequest { create_request: Some(create), ..Default::default() });
-    assert!(next::<WatchResponse>(&mut watches).await.canceled);
-    put(&scene.root.etcd, "k", "", 0).await;
-    assert_eq!(next::<WatchResponse>(&mut watches).await.events.len(), 1);
-    renewals.send(&Lease { id: 1 });
-    assert_eq!(next::<LeaseResponse>(&mut renewals).await.ttl, 600);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn credentials_end_with_their_password_and_their_user() {
     for change in [json!({"set_password": {"user": "ann", "password": "new"}}), json!({"delete_user": {"user": "ann"}})]
     {

@@ -8,7 +8,7 @@ import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from ..errors import CompactedError, InvalidArgumentError
+from ..errors import AuthenticationError, CompactedError, InvalidArgumentError
 from ..types import Event, Key
 from . import arguments, codec
 from .messages import NoResponseError, Request, Response, error_from_json
@@ -67,6 +67,7 @@ class WatchCursor:
 
         Raises:
             NoResponseError: The connection is of no more use, and the watch should resume on another node.
+            AuthenticationError: The login has ended. The watch can resume if the client has a new token.
             CompactedError: The history no longer has the next events.
         """
         search_from = max(len(self._buffer) - 1, 0)
@@ -106,7 +107,7 @@ class WatchCursor:
                 return self._handle_progress(json.loads(fields[b"data"]), completed)
             case b"compacted" | b"error":
                 error = error_from_json(json.loads(fields[b"data"])["error"], self._endpoint, writes=False)
-                raise error if isinstance(error, CompactedError) else self._disconnect(str(error))
+                raise error if isinstance(error, AuthenticationError | CompactedError) else self._disconnect(str(error))
         return None
 
     def _handle_event(self, event: Event, completed: int | None) -> Message:

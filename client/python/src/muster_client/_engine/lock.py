@@ -13,7 +13,7 @@ from .._core.messages import Request, TemporaryProxyError
 from .._core.retry import is_temporary
 from .._core.txn import Condition, txn
 from .._core.watch import watch_key
-from ..errors import LockHeldError, LockLostError, MusterError, NotFoundError, ProtocolError
+from ..errors import AuthenticationError, LockHeldError, LockLostError, MusterError, NotFoundError, ProtocolError
 from ..types import Duration, Holder, Key, TxnResult, Value
 from . import descriptors
 from .engine import Engine
@@ -82,6 +82,7 @@ class LockKeeper(LeaseKeeper):
 
     async def _poll_until_acquired(self, deadline: float) -> Holder:
         while True:
+            authorization = self.engine.credentials.authorization
             try:
                 if self.remaining == 0:
                     await self._replace_lease()
@@ -92,6 +93,10 @@ class LockKeeper(LeaseKeeper):
                     return holder
             except NotFoundError:
                 self._mark_lost("its lease has ended")
+            except AuthenticationError:
+                # If only the old token has expired during the poll, the lease keeps its position in the queue.
+                if authorization == self.engine.credentials.authorization:
+                    raise
             except LockHeldError:
                 if now() >= deadline:
                     raise self._held_error() from None

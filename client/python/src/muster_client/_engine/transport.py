@@ -24,7 +24,11 @@ MAX_IDLE_CONNECTIONS = 64
 NEXT_ADDRESS_DELAY = 0.25
 """How long connecting may take before the next address of a name is tried too, as in RFC 8305."""
 
-_HEADERS = {"user-agent": f"muster-client-python/{__version__}", "accept-encoding": "identity", "sec-muster-client": "1"}
+_HEADERS = {
+    "user-agent": f"muster-client-python/{__version__}",
+    "accept-encoding": "identity",
+    "sec-muster-client": "1",
+}
 _NO_CLUSTER = "00000000-0000-0000-0000-000000000000"
 _X509_NAME_MISMATCHES = (62, 64)
 _CERTIFICATE_ALERT = re.compile(r"ALERT_\w*(CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR)\w*")

@@ -7,7 +7,7 @@ from collections import deque
 from .._core.messages import NoResponseError
 from .._core.retry import is_temporary
 from .._core.watch import IDLE_TIMEOUT, Message, WatchCursor
-from ..errors import ClosedError, ClusterReplacedError, MusterError, UnavailableError
+from ..errors import AuthenticationError, ClosedError, ClusterReplacedError, MusterError, UnavailableError
 from ..types import Event
 from . import descriptors
 from .connection import Connection
@@ -60,6 +60,9 @@ class EventStream:
                 self._engine.transport.avoid(connection)
                 self._engine.cluster.routes.record_failure(connection.endpoint, now())
                 self._engine.discovery.search_registries_when_due()
+            except AuthenticationError:
+                # The node is healthy, and the client may have a new token.
+                self.disconnect()
             except MusterError as error:
                 self._final_error = error
         return messages

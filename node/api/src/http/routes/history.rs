@@ -43,7 +43,7 @@ pub(super) async fn get_key_history(
     let freshness = query.take_read_freshness(revision)?;
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
-    let allow = || app.gate.check_read_access(&caller(request), &Keys::One(key.clone()));
+    let allow = || app.gate.check_token_and_read_access(&caller(request), &Keys::One(key.clone()));
     allow()?;
     let permit = acquire_revision_wait_permit(app, request, freshness)?;
     let reading = app

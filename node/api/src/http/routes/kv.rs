@@ -70,7 +70,9 @@ pub(in crate::http) async fn get_key(
     query.reject_unknown_parameters()?;
     let conditions = condition::parse_read_preconditions(request.headers())?;
     let allow = || {
-        app.gate.check_key_access(&caller(request), Access::Read, KeyspaceKind::Kv, || Keys::One(key.clone().into()))
+        let caller = caller(request);
+        app.gate.check_login_token(&caller)?;
+        app.gate.check_key_access(&caller, Access::Read, KeyspaceKind::Kv, || Keys::One(key.clone().into()))
     };
     allow()?;
     if let Some(time) = time {
@@ -80,7 +82,7 @@ pub(in crate::http) async fn get_key(
         (Some(_), Some(_)) => return Err(ApiError::bad_request("`wait` cannot be combined with `revision`")),
         (None, Some(wait)) => {
             let poll = long_poll_key(app, request, &key, &conditions, freshness, wait, timeout);
-            Box::pin(app.gate.run_while_authorized(allow, poll)).await??
+            Box::pin(async { app.gate.run_while_logged_in(&caller(request), allow, poll).await }).await??
         }
         (_, None) => {
             let _permit = acquire_revision_wait_permit(app, request, freshness)?;
@@ -283,7 +285,7 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
     let keys = wanted.keys.clone();
-    let allow = || app.gate.check_read_access(&caller(request), &keys);
+    let allow = || app.gate.check_token_and_read_access(&caller(request), &keys);
     allow()?;
     if let Some(time) = time {
         wanted.revision = Some(app.keyspace.find_revision_at_time(time, timeout).await?);

@@ -18,6 +18,7 @@ use muster_store::model::{Keys, LeaseId, Lifetime, Operation, Written};
 use super::kv::{self, WriteOptions};
 use super::txn;
 use crate::AppState;
+use crate::gate::Denial;
 use crate::http::error::ApiError;
 #[cfg(test)]
 use crate::http::openapi::{params, responses::*};
@@ -160,13 +161,15 @@ pub(super) async fn acquire_lock(
     }
     let _permit = begin_long_wait(app, request)?;
     let caller = caller(request);
+    // Shorten the wait instead of cancelling it, so that a client that logs in again keeps its position in the queue.
+    let token_time_left = app.gate.token_time_left(&caller).filter(|left| *left < wait);
     let wanted = LockRequest {
         name: lock,
         author: caller.author.clone(),
         owner: caller.owner(),
         lease,
         value,
-        wait: Some(wait),
+        wait: Some(token_time_left.unwrap_or(wait)),
         timeout,
     };
     let allow = || {
@@ -177,6 +180,7 @@ pub(super) async fn acquire_lock(
         cancel_on_disconnect(request, app.gate.run_while_authorized(allow, app.keyspace.acquire_lock(&wanted))).await?;
     match locked?? {
         Some(holder) => Ok(holder_response(app, holder)),
+        None if token_time_left.is_some() => Err(Denial::TokenExpired.into()),
         None => Err(ApiError::new(ErrorCode::LockHeld, format!("another client holds the lock `{name}`"))),
     }
 }

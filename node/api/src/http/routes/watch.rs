@@ -150,9 +150,9 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     }
     if let Some(wait) = wait {
         let keys = watcher.keys().clone();
-        let allow = || app.gate.check_read_access(&caller, &keys);
+        let allow = || app.gate.check_token_and_read_access(&caller, &keys);
         let poll = long_poll_events(app, request, watcher, with_previous, began + wait);
-        let polled = app.gate.run_while_authorized(allow, poll).await?;
+        let polled = app.gate.run_while_logged_in(&caller, allow, poll).await?;
         allow()?;
         return polled;
     }
@@ -160,7 +160,7 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     if is_mirror && let Some(seen) = find_resumable_revision(app, request, began + timeout).await? {
         (watcher, phase) = (watcher.new_watcher_from_revision(seen + 1), Phase::Events);
     }
-    let ended = streams::wait_until_user_is_gone(app.clone(), caller.clone());
+    let ended = streams::wait_until_login_ends(app.clone(), caller.clone());
     let watch = SseStream {
         _permit: watch_permit,
         is_mirror,
@@ -375,7 +375,7 @@ impl SseStream {
             stopping = app.keyspace.wait_until_closed() => return Err(stopping.into()),
             page = app.event_budget.run_when_capacity_allows(self.client, read) => page?.data,
         };
-        app.gate.check_read_access(&self.caller, keys)?;
+        app.gate.check_token_and_read_access(&self.caller, keys)?;
 
         let mut parts = Vec::with_capacity(2 * page.items.len() + 2);
         for (key, found) in &page.items {
@@ -408,7 +408,7 @@ impl SseStream {
                 () = sleep_until(self.progress_at) => None,
             }
         };
-        self.app.gate.check_read_access(&self.caller, self.watcher.keys())?;
+        self.app.gate.check_token_and_read_access(&self.caller, self.watcher.keys())?;
         let progress = self.watcher.delivered_revision();
         let Some(events) = events else {
             // A node that is cut off would keep a mirror stale without any sign. An election is over much sooner.

@@ -23,12 +23,20 @@ class Watch {
   events = [];
   status = element("p", { role: "status" });
   #source;
+  /** The latest revision, and its keys so far. A connection that ends within a revision makes the next repeat it. */
+  #revision = null;
+  #keys = new Set();
+  /** Why the node has ended the last connection, if it has said so. */
+  #reason = null;
 
   constructor(prefix) {
     // After a network error, EventSource reconnects and resumes from the last event by itself.
     this.#source = new EventSource(location.origin + withQuery("/watch", { prefix }));
-    this.#source.addEventListener("open", () => this.#showStatus("good", "Watching"));
-    this.#source.addEventListener("error", () => this.#handleError());
+    this.#source.addEventListener("open", () => {
+      this.#reason = null;
+      this.#showStatus("good", "Watching");
+    });
+    this.#source.addEventListener("error", (message) => this.#handleError(message));
     this.#source.addEventListener("put", (message) => this.#handleChange(message));
     this.#source.addEventListener("delete", (message) => this.#handleChange(message));
     this.#source.addEventListener("compacted", () => this.stop("critical", "Stopped: the next events were compacted."));
@@ -41,17 +49,31 @@ class Watch {
 
   #handleChange(message) {
     const event = parseJson(message.data);
+    const [revision, key] = [String(event.modify_revision), parseKey(event.key)];
+    if (revision !== this.#revision) {
+      this.#revision = revision;
+      this.#keys.clear();
+    }
+    if (this.#keys.has(key)) {
+      return;
+    }
+    this.#keys.add(key);
     this.events.unshift({ ...event, value: previewValue(event.value) });
     if (this.events.length > MAX_EVENTS) {
       this.events.pop();
     }
   }
 
-  #handleError() {
-    if (this.#source.readyState === EventSource.CLOSED) {
-      this.#showStatus("critical", "The node rejected the watch. Choose a prefix that you have permission to read.");
-    } else {
+  #handleError(message) {
+    if (message.data) {
+      this.#reason = parseJson(message.data).error.message;
+    }
+    if (this.#source.readyState !== EventSource.CLOSED) {
       this.#showStatus("warning", "Reconnecting");
+    } else if (this.#reason) {
+      this.#showStatus("critical", `Stopped: ${this.#reason}.`);
+    } else {
+      this.#showStatus("critical", "The node rejected the watch. Choose a prefix that you have permission to read.");
     }
   }
 
