@@ -511,7 +511,9 @@ async fn a_condition_that_a_proxy_refuses_proves_nothing() {
 
 #[tokio::test]
 async fn a_registry_suffices_to_find_nodes() {
-    let node = StandIn::start(|_| value("v", 1)).await;
+    let name = Action::Answer(200, vec![("Muster-Cluster-Name", "prod".to_owned())], String::new());
+    let node =
+        StandIn::start(move |request| if request.path() == "/livez" { name.clone() } else { value("v", 1) }).await;
     let port = node.address.rsplit_once(':').unwrap().1.to_owned();
     let registry = StandIn::start(move |request| {
         assert_eq!(request.target, "/nodes?cluster=prod");
@@ -657,4 +659,57 @@ async fn an_update_with_an_unknown_outcome_is_not_started_over() {
     let (updated, incremented) = tokio::join!(client.update("k", |_| Ok("v")), client.increment("n", 1));
     assert_eq!([updated.unwrap_err().outcome(), incremented.unwrap_err().outcome()], [Outcome::Unknown; 2]);
     assert_eq!(node.kv().iter().filter(|request| request.method == "GET").count(), 1, "only one read");
+}
+
+/// A node of the cluster `name`, whose id is `cluster`. A node of release 5.0 has the name only in its health report.
+async fn named_node(name: &'static str, cluster: u128, is_old: bool) -> StandIn {
+    StandIn::start(move |request| {
+        let mut headers = vec![("Muster-Node", id(cluster)), ("Muster-Cluster", id(cluster))];
+        let body = match request.path() {
+            "/cluster/health" => format!(r#"{{"cluster":"{name}"}}"#),
+            _ => r#"{"key":"k","revision":1,"created":false}"#.to_owned(),
+        };
+        if request.path() == "/livez" && !is_old {
+            headers.push(("Muster-Cluster-Name", name.to_owned()));
+        }
+        Action::Answer(200, headers, body)
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_given_name_is_checked_once_before_the_first_write() {
+    for is_old in [false, true] {
+        let (production, staging) = (named_node("prod", 1, is_old).await, named_node("staging", 2, is_old).await);
+        let named = || builder().cluster("staging").attempt_timeout(Duration::MAX).hedge_after(Duration::MAX);
+        let wrong = named().endpoint(&production.address).build().unwrap();
+        let refused = wrong.put("k", "v").await.unwrap_err();
+        assert_eq!((refused.code(), refused.outcome()), (Some(ErrorCode::WrongCluster), Outcome::NotApplied));
+        assert!(refused.to_string().contains(r#"cluster "prod", not to "staging""#), "{refused}");
+        wrong.at(&production.address).unwrap().put("k", "v").await.unwrap_err();
+        wrong.forward("PUT", "/kv/k", Vec::new(), "v".into()).await.unwrap_err();
+
+        let client = named().endpoints([&production.address, &staging.address]).build().unwrap();
+        for _ in 0..3 {
+            client.put("k", "v").await.unwrap();
+        }
+        assert!(production.kv().is_empty());
+        assert_eq!(staging.all().len(), 3 + if is_old { 2 } else { 1 });
+        assert!(staging.kv().iter().all(|write| write.header("muster-cluster") == Some(&id(2))));
+    }
+}
+
+#[tokio::test]
+async fn a_refused_network_is_reported_by_nodes_and_registries() {
+    let body = r#"{"error":{"code":"forbidden","message":"see --allowed-networks","outcome":"not_applied"}}"#;
+    let server = StandIn::start(|_| Action::Answer(403, Vec::new(), body.to_owned())).await;
+    let address = &server.address;
+    for builder in
+        [builder().endpoint(address), builder().endpoint(address).cluster("prod"), builder().registry(address)]
+    {
+        let refused = builder.wait_for_ready(true).build().unwrap().put("k", "v").await.unwrap_err();
+        assert!(refused.to_string().contains("see --allowed-networks"), "{refused}");
+        assert_eq!(refused.outcome(), Outcome::NotApplied);
+    }
+    assert!(server.all().iter().all(|request| request.header("sec-muster-client").is_some()));
 }

@@ -1,5 +1,7 @@
 //! The global flags for connecting and authenticating to the cluster.
 
+mod addresses;
+
 use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -9,33 +11,31 @@ use muster_client::api::quantity::Span;
 use muster_client::{Builder, Client, Consistency, Credentials, Error, Login, Registry, Source};
 use muster_secret::SecretFile;
 
+use self::addresses::Addresses;
 use crate::output::shell_quote;
 
 /// The client port of a node that runs with its defaults on this machine.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:8050";
 /// A registry that runs with its defaults on this machine.
 const DEFAULT_REGISTRY: &str = "127.0.0.1:8080";
+/// The name of a cluster whose nodes have no `--cluster`.
+const DEFAULT_CLUSTER: &str = "muster";
 /// The default of `--timeout`, which equals the client library's default.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct ConnectOptions {
-    /// Client address of any node; repeatable [default: http://127.0.0.1:8050]
-    #[arg(long, short, global = true, value_name = "URL", env = "MUSTER_ENDPOINT", value_delimiter = ',')]
-    endpoint: Vec<String>,
-
-    /// A registry to ask for nodes, instead of or in addition to --endpoint; repeatable
-    #[arg(long, short, global = true, value_name = "URL", env = "MUSTER_REGISTRY_ADDRESS", value_delimiter = ',')]
-    registry_address: Vec<String>,
+    #[command(flatten)]
+    addresses: Addresses,
 
     /// Use only the given endpoints, and do not discover other nodes
     #[arg(long, global = true, env = "MUSTER_NO_DISCOVERY")]
     no_discovery: bool,
 
-    /// The cluster's name in the registry
-    #[arg(long, global = true, value_name = "NAME", env = "MUSTER_CLUSTER", default_value = "muster")]
-    cluster: String,
+    /// The cluster's name. If it is given, nodes of other clusters are not used [default in a registry: muster]
+    #[arg(long, global = true, value_name = "NAME", env = "MUSTER_CLUSTER")]
+    cluster: Option<String>,
 
     /// How long a request may take with its retries, such as 500ms or 1m. It also limits `wait`, but not the wait for a lock
     /// [default: 10s; for `wait`: 30s or more]
@@ -141,8 +141,11 @@ impl ConnectOptions {
     }
 
     /// Returns the same settings, but without the registries if there are endpoints.
-    pub(crate) fn preferring_endpoints(self) -> Self {
-        if self.endpoint.is_empty() { self } else { Self { registry_address: Vec::new(), ..self } }
+    pub(crate) fn preferring_endpoints(mut self) -> Self {
+        if !self.addresses.endpoints.is_empty() {
+            self.addresses.registries.clear();
+        }
+        self
     }
 
     pub(crate) fn load_credentials(&self) -> Result<Credentials, Error> {
@@ -177,10 +180,7 @@ impl ConnectOptions {
     /// Builds a client for a command that has `--consistency`.
     pub(crate) fn build_reading_client(&self, args: &ConsistencyArgs) -> Result<Client, Error> {
         let builder = self.client_builder(self.timeout())?;
-        match args.consistency {
-            Some(consistency) => builder.consistency(consistency).build(),
-            None => builder.build(),
-        }
+        args.consistency.into_iter().fold(builder, Builder::consistency).build()
     }
 
     pub(crate) fn client_builder(&self, timeout: Duration) -> Result<Builder, Error> {
@@ -188,19 +188,17 @@ impl ConnectOptions {
             .credentials(self.load_credentials()?)
             .timeout(timeout)
             .discovery(!self.no_discovery)
-            .endpoints(&self.endpoint)
-            .registries(&self.registry_address);
-        if !self.registry_address.is_empty() {
-            builder = builder.cluster(&self.cluster);
-        } else if self.endpoint.is_empty() {
+            .endpoints(&self.addresses.endpoints)
+            .registries(&self.addresses.registries);
+        if !self.addresses.are_given {
             builder = builder.endpoint(DEFAULT_ENDPOINT);
         }
-        Ok(builder)
+        Ok(self.cluster.iter().fold(builder, Builder::cluster))
     }
 
     /// Returns the first `--endpoint`, or the default endpoint.
     pub(crate) fn endpoint(&self) -> &str {
-        self.endpoint.first().map_or(DEFAULT_ENDPOINT, String::as_str)
+        self.addresses.endpoints.first().map_or(DEFAULT_ENDPOINT, String::as_str)
     }
 
     pub(crate) fn timeout(&self) -> Duration {
@@ -221,12 +219,13 @@ impl ConnectOptions {
     pub(crate) fn to_shell_flags(&self) -> String {
         let mut flags = Vec::new();
         let mut add = |flag: &str, value: &str| flags.push(format!("--{flag} {}", shell_quote(value)));
-        self.endpoint.iter().for_each(|url| add("endpoint", &without_password(url)));
-        self.registry_address.iter().for_each(|url| add("registry-address", &without_password(url)));
-        if !self.registry_address.is_empty() {
-            add("cluster", &self.cluster);
-        } else if self.endpoint.is_empty() {
+        self.addresses.endpoints.iter().for_each(|url| add("endpoint", &without_password(url)));
+        self.addresses.registries.iter().for_each(|url| add("registry-address", &without_password(url)));
+        if !self.addresses.are_given {
             add("endpoint", DEFAULT_ENDPOINT);
+        }
+        if self.cluster.is_some() || !self.addresses.registries.is_empty() {
+            add("cluster", self.cluster());
         }
         let files = [
             ("secret", &self.secret),
@@ -251,17 +250,22 @@ impl ConnectOptions {
     }
 
     pub(crate) fn cluster(&self) -> &str {
-        &self.cluster
+        self.cluster.as_deref().unwrap_or(DEFAULT_CLUSTER)
     }
 
     /// Returns clients for the registries in `--registry-address`, or for the default registry.
     pub(crate) fn registries_or_default(&self) -> Result<Vec<Registry>, Error> {
         let given = self.configured_registries()?;
+        if given.is_empty() && self.addresses.has_discarded_registry {
+            let why = "the endpoint discards the registry in the environment or the configuration file, and this command \
+                       needs a registry; name it with --registry-address";
+            return Err(Error::Invalid(why.to_owned()));
+        }
         if given.is_empty() { Ok(vec![self.build_registry(DEFAULT_REGISTRY)?]) } else { Ok(given) }
     }
 
     pub(crate) fn configured_registries(&self) -> Result<Vec<Registry>, Error> {
-        self.registry_address.iter().map(|url| self.build_registry(url)).collect()
+        self.addresses.registries.iter().map(|url| self.build_registry(url)).collect()
     }
 
     fn build_registry(&self, url: &str) -> Result<Registry, Error> {

@@ -22,8 +22,6 @@ const HEDGE_AFTER: Duration = Duration::from_millis(300);
 /// How long a write may be retried. The cluster deduplicates writes for ten minutes. The client stops retrying after
 /// eight, because its last attempt may spend two minutes uploading a large value and waiting for a leader.
 pub(crate) const DEDUP_WINDOW: Duration = Duration::from_secs(8 * 60);
-/// The client port of a node that runs with its defaults on this machine.
-const LOCAL_ENDPOINT: &str = "127.0.0.1:8050";
 /// The default cluster name. Nodes and registries use the same default.
 const CLUSTER: &str = "muster";
 
@@ -31,14 +29,20 @@ const CLUSTER: &str = "muster";
 #[derive(Debug, Clone)]
 #[must_use = "it does nothing until `build`"]
 pub struct Builder {
-    endpoints: Vec<String>,
-    registries: Vec<String>,
+    addresses: Addresses,
+    /// The addresses that count if the code gives none. `None` unless the builder has read the environment.
+    pub(super) fallback_addresses: Option<Addresses>,
     cluster: Option<String>,
     consistency: Option<Consistency>,
     credentials: Credentials,
     settings: Settings,
-    /// Whether to use [`LOCAL_ENDPOINT`] if there is no other address.
-    pub(super) defaults_to_localhost: bool,
+}
+
+/// The addresses from one source. Two sources are never combined, because they may lead to different clusters.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Addresses {
+    pub(super) endpoints: Vec<String>,
+    pub(super) registries: Vec<String>,
 }
 
 impl Default for Builder {
@@ -46,6 +50,7 @@ impl Default for Builder {
         let settings = Settings {
             registries: Vec::new(),
             cluster: CLUSTER.to_owned(),
+            checks_cluster_name: false,
             timeout: TIMEOUT,
             attempt_timeout: ATTEMPT_TIMEOUT,
             connect_timeout: CONNECT_TIMEOUT,
@@ -58,13 +63,12 @@ impl Default for Builder {
             inspects_one_node: false,
         };
         Self {
-            endpoints: Vec::new(),
-            registries: Vec::new(),
+            addresses: Addresses::default(),
+            fallback_addresses: None,
             cluster: None,
             consistency: None,
             credentials: Credentials::default(),
             settings,
-            defaults_to_localhost: false,
         }
     }
 }
@@ -73,25 +77,25 @@ impl Builder {
     /// Adds a node's client address: `http://host:port`, `https://host:port`, `host:port`, or `host` for port 8050. One node is enough,
     /// because the client discovers the others through it. With a CA or a certificate, the client always uses TLS.
     pub fn endpoint(mut self, url: impl Into<String>) -> Self {
-        self.endpoints.push(url.into());
+        self.addresses.endpoints.push(url.into());
         self
     }
 
     /// Adds several nodes at once.
     pub fn endpoints<T: Into<String>>(mut self, urls: impl IntoIterator<Item = T>) -> Self {
-        self.endpoints.extend(urls.into_iter().map(Into::into));
+        self.addresses.endpoints.extend(urls.into_iter().map(Into::into));
         self
     }
 
     /// Adds a registry, `http://host:port`. The client queries the registry when it knows no node addresses.
     pub fn registry(mut self, url: impl Into<String>) -> Self {
-        self.registries.push(url.into());
+        self.addresses.registries.push(url.into());
         self
     }
 
     /// Adds several registries at once. The client uses the first registry that lists any node.
     pub fn registries<T: Into<String>>(mut self, urls: impl IntoIterator<Item = T>) -> Self {
-        self.registries.extend(urls.into_iter().map(Into::into));
+        self.addresses.registries.extend(urls.into_iter().map(Into::into));
         self
     }
 
@@ -101,7 +105,9 @@ impl Builder {
         self
     }
 
-    /// Sets the cluster's name in the registries, which requires a registry. Default: `muster`.
+    /// Sets the cluster's name. The client then uses only nodes of a cluster with that name, and calls fail with
+    /// [`ErrorCode::WrongCluster`](crate::api::ErrorCode::WrongCluster) if it finds none. Without a name, it asks the
+    /// registries for `muster`, and accepts an endpoint of any name.
     pub fn cluster(mut self, name: impl Into<String>) -> Self {
         self.cluster = Some(name.into());
         self
@@ -174,38 +180,35 @@ impl Builder {
     /// Validates the settings and builds the client, without connecting to anything.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if there is no address, an address or the cluster name is malformed, there is a cluster name
-    /// but no registry, or the credentials cannot be used.
-    pub fn build(mut self) -> Result<Client, Error> {
-        if self.defaults_to_localhost && self.endpoints.is_empty() && self.registries.is_empty() {
-            self.endpoints.push(LOCAL_ENDPOINT.to_owned());
-        }
+    /// [`Error::Invalid`] if there is no address, an address or the cluster name is malformed, or the credentials cannot
+    /// be used.
+    pub fn build(self) -> Result<Client, Error> {
+        let is_given = !self.addresses.endpoints.is_empty() || !self.addresses.registries.is_empty();
+        let Addresses { endpoints, registries } = match self.fallback_addresses {
+            Some(fallback) if !is_given => fallback,
+            _ => self.addresses,
+        };
         // Addresses without a scheme get the scheme of the first endpoint, or else of the first registry. Use the
         // registry's scheme only if it is HTTPS, because a plaintext registry does not imply that the nodes use
         // plaintext too.
-        let secure = self.registries.first().filter(|url| url.starts_with("https://"));
-        let first = self.endpoints.first().or(secure).map(String::as_str);
+        let secure = registries.first().filter(|url| url.starts_with("https://"));
+        let first = endpoints.first().or(secure).map(String::as_str);
         let Settings { connect_timeout, attempt_timeout, .. } = self.settings;
         let transport = Transport::new(connect_timeout, attempt_timeout, &self.credentials, first)?;
-        let endpoints =
-            self.endpoints.iter().map(|url| transport.parse_endpoint(url)).collect::<Result<Vec<_>, _>>()?;
-        let registries =
-            self.registries.iter().map(|url| transport.parse_registry(url)).collect::<Result<Vec<_>, _>>()?;
+        let endpoints = endpoints.iter().map(|url| transport.parse_endpoint(url)).collect::<Result<Vec<_>, _>>()?;
+        let registries = registries.iter().map(|url| transport.parse_registry(url)).collect::<Result<Vec<_>, _>>()?;
         if endpoints.is_empty() && registries.is_empty() {
             let nothing = "no endpoints configured; specify the address of at least one node or registry";
             return Err(Error::Invalid(nothing.to_owned()));
         }
-        if self.cluster.is_some() && registries.is_empty() {
-            let unused = "a cluster name requires a registry; add a registry address, or remove the cluster name";
-            return Err(Error::Invalid(unused.to_owned()));
-        }
+        let checks_cluster_name = self.cluster.is_some();
         let cluster = self.cluster.unwrap_or_else(|| CLUSTER.to_owned());
         crate::api::registry::check_name(&cluster)
             .map_err(|error| Error::Invalid(format!("invalid cluster name `{cluster}`: {error}")))?;
         let consistency = self.consistency.or(self.credentials.read_consistency_of_profile()?).unwrap_or_default();
         Ok(Client::from_parts(
             transport,
-            Settings { registries, cluster, consistency, ..self.settings },
+            Settings { registries, cluster, checks_cluster_name, consistency, ..self.settings },
             endpoints,
             Default::default(),
         ))
@@ -254,6 +257,5 @@ mod tests {
         assert!(matches!(Builder::default().build(), Err(Error::Invalid(_))));
         assert!(Builder::default().registry("127.0.0.1:8080").build().is_ok());
         assert!(Builder::default().registry("127.0.0.1:8080").cluster("a/b").build().is_err());
-        assert!(Builder::default().endpoint("127.0.0.1:8050").cluster("prod").build().is_err(), "it would be ignored");
     }
 }

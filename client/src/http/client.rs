@@ -20,7 +20,9 @@ use super::routing::retry::{self, RetryDecision};
 use super::routing::routes::{Destination, Endpoint, Routes};
 use super::routing::seen::SeenRevision;
 use super::routing::session::WriteSession;
-use super::transport::{AttemptTimeouts, Request, Response, ServerKind, Transport, time_reserved_for_response};
+use super::transport::{
+    AttemptTimeouts, Request, Response, SendError, ServerKind, Transport, time_reserved_for_response,
+};
 use crate::api::kv::Consistency;
 use crate::api::{ErrorCode, FailureKind, Outcome, header};
 
@@ -69,6 +71,8 @@ pub(crate) struct Shared {
 pub(crate) struct Settings {
     pub(crate) registries: Vec<Endpoint>,
     pub(crate) cluster: String,
+    /// Whether the application has given `cluster`, so that the nodes must have that name.
+    pub(crate) checks_cluster_name: bool,
     pub(crate) timeout: Duration,
     pub(crate) attempt_timeout: Duration,
     pub(crate) connect_timeout: Duration,
@@ -299,8 +303,18 @@ impl Client {
         self.resolve(Some(timeout.max(limit))).await?;
         let none = || Error::NoResponse { outcome: Outcome::NotApplied, tried: Vec::new() };
         let node = self.lock_routes().pick_endpoint(Destination::Any, Instant::now()).ok_or_else(none)?;
+        let mut request = request.clone();
+        if request.is_write && self.needs_name_check(request.cluster) {
+            match Box::pin(self.check_cluster_name(&node, &request, Instant::now() + limit)).await {
+                Ok(cluster) => request.cluster = cluster,
+                Err(failed) => {
+                    self.lock_routes().record_failure(&node, Instant::now(), rand::random());
+                    return Err(failed.error);
+                }
+            }
+        }
         let sent =
-            self.shared.transport.send(&node, request, AttemptTimeouts { first_byte: limit, last_byte: limit }).await;
+            self.shared.transport.send(&node, &request, AttemptTimeouts { first_byte: limit, last_byte: limit }).await;
         if sent.as_ref().is_ok_and(|response| response.status == StatusCode::MISDIRECTED_REQUEST) {
             // The address has a new owner, so the next request goes to another node.
             self.lock_routes().record_failure(&node, Instant::now(), rand::random());
@@ -319,6 +333,14 @@ impl Client {
         destination: Destination,
         deadline: Instant,
     ) -> Result<Response, AttemptError> {
+        let checked;
+        let request = if self.needs_name_check(request.cluster) {
+            let cluster = Box::pin(self.check_cluster_name(node, request, deadline)).await?;
+            checked = Box::new(Request { cluster, ..request.clone() });
+            &*checked
+        } else {
+            request
+        };
         let left = deadline.saturating_duration_since(Instant::now());
         let head_timeout = if request.ignores_attempt_timeout {
             left
@@ -327,7 +349,20 @@ impl Client {
             self.shared.settings.attempt_timeout + Duration::from_secs(request.body.len() as u64 >> 20)
         };
         let limits = AttemptTimeouts { first_byte: left.min(head_timeout), last_byte: left };
-        match self.shared.transport.send(node, request, limits).await {
+        let sent = self.shared.transport.send(node, request, limits).await;
+        self.handle_attempt_result(node, request, destination, deadline, sent).await
+    }
+
+    /// Learns from the result of an attempt, and converts anything but a usable response into a failed attempt.
+    pub(crate) async fn handle_attempt_result(
+        &self,
+        node: &Endpoint,
+        request: &Request,
+        destination: Destination,
+        deadline: Instant,
+        sent: Result<Response, SendError>,
+    ) -> Result<Response, AttemptError> {
+        match sent {
             Ok(response) if !self.accept_response(&response, request.cluster) => {
                 Err(Box::pin(self.reject_foreign_response(node, request, response, deadline)).await)
             }
@@ -379,7 +414,7 @@ impl Client {
 
     /// Converts the response of a fenced node, or of a node of another cluster, into a failed attempt. The registries may
     /// know that the client should move.
-    async fn reject_foreign_response(
+    pub(crate) async fn reject_foreign_response(
         &self,
         node: &Endpoint,
         request: &Request,
@@ -469,11 +504,23 @@ pub(crate) struct AttemptError {
     pub(crate) error: Error,
 }
 
+impl AttemptError {
+    /// Returns the failure of an attempt that the same address would fail again.
+    pub(crate) fn rejected(error: Error) -> Self {
+        Self { unsent: false, cause: Cause::Rejected, error }
+    }
+
+    /// Returns the failure of an attempt that may succeed later.
+    pub(crate) fn temporary(error: Error) -> Self {
+        Self { unsent: false, cause: Cause::Other, error }
+    }
+}
+
 /// What a failed attempt says about the next attempt at the same address.
 enum Cause {
     /// It may succeed with more time.
     Slow,
-    /// A proxy or the TLS handshake would reject it again.
+    /// A proxy, the TLS handshake or the check of the cluster's name would reject it again.
     Rejected,
     Other,
 }

@@ -2,8 +2,12 @@
 
 use std::env::{self, VarError};
 
+use super::builder::Addresses;
 use super::{Builder, Credentials, Error, Login, Source};
 use crate::api::quantity::Span;
+
+/// The client port of a node that runs with its defaults on this machine.
+const LOCAL_ENDPOINT: &str = "127.0.0.1:8050";
 
 /// Returns the value of `MUSTER_<name>`, unless it is unset or empty.
 type Variables<'a> = &'a dyn Fn(&str) -> Result<Option<String>, Error>;
@@ -18,8 +22,9 @@ impl Builder {
     /// | TLS | `MUSTER_PROFILE_DIR`, or `MUSTER_CA`, `MUSTER_CERT` and `MUSTER_CERT_KEY` |
     /// | logins | `MUSTER_USER` and `MUSTER_PASSWORD`, or `MUSTER_TOKEN` |
     ///
-    /// If the builder ends up without any address, it uses `127.0.0.1:8050`. A later call of [`Self::credentials`]
-    /// replaces the TLS settings as well as the login.
+    /// Any endpoint or registry that the code adds discards all addresses from the environment. Without any address,
+    /// the client uses `127.0.0.1:8050`. A later call of [`Self::credentials`] replaces the TLS settings as well as the
+    /// login.
     ///
     /// # Errors
     /// [`Error::Invalid`] if a value is malformed or incomplete. Also if `MUSTER_CONFIG` is set, or `MUSTER_SECRET`
@@ -39,14 +44,8 @@ fn read_settings(variable: Variables<'_>) -> Result<Builder, Error> {
         return Err(invalid("CONFIG", "this library reads no configuration file; set the variables instead"));
     }
     let mut builder = Builder::default().credentials(read_credentials(variable)?);
-    builder.defaults_to_localhost = true;
-    if let Some(endpoints) = variable("ENDPOINT")? {
-        builder = builder.endpoints(endpoints.split(',').map(str::trim));
-    }
-    if let Some(registries) = variable("REGISTRY_ADDRESS")? {
-        builder = builder.registries(registries.split(',').map(str::trim));
-        builder = variable("CLUSTER")?.into_iter().fold(builder, Builder::cluster);
-    }
+    builder.fallback_addresses = Some(read_addresses(variable)?);
+    builder = variable("CLUSTER")?.into_iter().fold(builder, Builder::cluster);
     if let Some(timeout) = variable("TIMEOUT")? {
         builder = builder.timeout(timeout.parse::<Span>().map_err(|error| invalid("TIMEOUT", error))?.0);
     }
@@ -58,6 +57,17 @@ fn read_settings(variable: Variables<'_>) -> Result<Builder, Error> {
         Some("true" | "1" | "yes" | "on") => Ok(builder.discovery(false)),
         Some(_) => Err(invalid("NO_DISCOVERY", "write true or false")),
     }
+}
+
+fn read_addresses(variable: Variables<'_>) -> Result<Addresses, Error> {
+    let split = |list: Option<String>| {
+        let items = list.iter().flat_map(|list| list.split(',')).map(str::trim);
+        items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
+    };
+    Ok(match (variable("ENDPOINT")?, variable("REGISTRY_ADDRESS")?) {
+        (None, None) => Addresses { endpoints: vec![LOCAL_ENDPOINT.to_owned()], registries: Vec::new() },
+        (endpoints, registries) => Addresses { endpoints: split(endpoints), registries: split(registries) },
+    })
 }
 
 fn read_credentials(variable: Variables<'_>) -> Result<Credentials, Error> {
@@ -97,7 +107,7 @@ mod tests {
     fn variables_configure_a_client_or_name_their_fault() {
         for (variables, expected) in [
             ("", "http://127.0.0.1:8050"),
-            ("ENDPOINT=a:1 CLUSTER=unused TIMEOUT=1d USER=u PASSWORD=p NO_DISCOVERY=1", "http://a:1"),
+            ("ENDPOINT=a:1 CLUSTER=prod TIMEOUT=1d USER=u PASSWORD=p NO_DISCOVERY=1", "http://a:1"),
             ("REGISTRY_ADDRESS=r:1,r:2 CLUSTER=prod", "http://r:1 http://r:2"),
             ("ENDPOINT=http://a:1 CA=testdata/ca.pem", "https://a:1"),
             ("TIMEOUT=5", "cannot use MUSTER_TIMEOUT: invalid duration"),
@@ -113,6 +123,50 @@ mod tests {
                 Err(error) => error.to_string(),
             };
             assert!(outcome.starts_with(expected), "{variables}: {outcome}");
+        }
+    }
+
+    #[test]
+    fn addresses_follow_the_shared_table() {
+        let table = include_str!("../../testdata/addresses.txt");
+        for line in table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            let [code, environment, file, expected] = Vec::from_iter(line.split('|').map(str::trim))[..] else {
+                panic!("{line}");
+            };
+            let find = |cell: &str, name: &str| {
+                cell.split(' ').find_map(|it| it.strip_prefix(name)?.strip_prefix('=')).map(str::to_owned)
+            };
+            let variable = |name: &str| match name {
+                "ENDPOINT" => find(environment, "endpoint"),
+                "REGISTRY_ADDRESS" => find(environment, "registry"),
+                "CLUSTER" => find(environment, "cluster"),
+                "CONFIG" => (!file.is_empty()).then(|| "muster.toml".to_owned()),
+                _ => None,
+            };
+            let built = read_settings(&|name| Ok(variable(name).filter(|it| !it.is_empty()))).and_then(|builder| {
+                let list = |name| find(code, name).map_or(Vec::new(), |it| it.split(',').map(str::to_owned).collect());
+                let builder = builder.endpoints(list("endpoint")).registries(list("registry"));
+                find(code, "cluster").into_iter().fold(builder, Builder::cluster).build()
+            });
+            let outcome = built.map_or("error".to_owned(), |client| {
+                let hosts = |urls: Vec<String>| {
+                    let mut hosts = Vec::from_iter(urls.iter().filter_map(|url| url.split([':', '/']).nth(3)));
+                    hosts.sort_unstable();
+                    hosts.join(",")
+                };
+                let settings = &client.shared.settings;
+                let name = if settings.checks_cluster_name { settings.cluster.clone() } else { String::new() };
+                let cells = [
+                    ("endpoint", hosts(client.endpoints())),
+                    ("registry", hosts(client.registries())),
+                    ("cluster", name),
+                ];
+                Vec::from_iter(
+                    cells.iter().filter(|it| !it.1.is_empty()).map(|(name, value)| format!("{name}={value}")),
+                )
+                .join(" ")
+            });
+            assert_eq!(outcome, if file.is_empty() { expected } else { "error" }, "{line}");
         }
     }
 }

@@ -28,7 +28,7 @@ use crate::api::{ErrorCode, FailureKind, Outcome};
 /// | [`Error::ClusterReplaced`] | The cluster was restored, recovered or bootstrapped again. |
 /// | [`ErrorCode::Unauthenticated`] | The credentials are missing, wrong or expired. |
 /// | [`ErrorCode::Forbidden`] | The user lacks a permission for the keys, or the profile was revoked. |
-/// | [`ErrorCode::WrongCluster`] | The nodes that responded belong to another cluster. |
+/// | [`ErrorCode::WrongCluster`] | The nodes that responded belong to another cluster, or its name is not the given one. |
 /// | [`ErrorCode::NotReady`] | The nodes are starting or stopping, or have no cluster yet. |
 /// | [`ErrorCode::NoLeader`] | The call needs a quorum, and the node has no leader. |
 /// | [`ErrorCode::Overloaded`] | The nodes have too many requests. |
@@ -162,6 +162,7 @@ impl Error {
         match self {
             Self::NoResponse { tried, .. } => tried.last().map_or(FailureKind::Other, |attempt| attempt.kind),
             Self::Refused { code: ErrorCode::Unauthenticated | ErrorCode::Forbidden, .. } => FailureKind::Credentials,
+            Self::Refused { code: ErrorCode::WrongCluster, .. } => FailureKind::OtherCluster,
             _ => FailureKind::Other,
         }
     }

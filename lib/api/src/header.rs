@@ -5,6 +5,8 @@ pub const NODE: &str = "muster-node";
 /// The id of the cluster, on every response of a node that has one. A node refuses a request that names another
 /// cluster.
 pub const CLUSTER: &str = "muster-cluster";
+/// The name of the node's cluster, percent-encoded; on the response to `/livez`.
+pub const CLUSTER_NAME: &str = "muster-cluster-name";
 /// The cluster that has replaced the node's cluster; with status 421 from a fenced node.
 pub const SUCCESSOR: &str = "muster-successor";
 /// The clusters that [`SUCCESSOR`], or else the node's cluster, has replaced, separated by commas; with status 421, and

@@ -58,6 +58,7 @@ class BaseClient(EngineUser):
         """Checks the settings, without connecting to anything.
 
         A setting that is left out comes from the variable in parentheses, or else from the file in `MUSTER_CONFIG`.
+        Endpoints or registries in one of these sources discard all addresses of the later ones.
         Changed certificate files take effect within a second.
 
         Args:
@@ -65,7 +66,8 @@ class BaseClient(EngineUser):
                 is enough to discover the others (`MUSTER_ENDPOINT`). Default: `127.0.0.1:8050`. A host alone
                 means port 8050, or 8080 for a registry.
             registries: Registries to ask for nodes (`MUSTER_REGISTRY_ADDRESS`).
-            cluster: The cluster's name in the registries (`MUSTER_CLUSTER`). Default: `muster`.
+            cluster: The cluster's name (`MUSTER_CLUSTER`). If it is given, the client uses no node of a cluster with
+                another name. Otherwise it asks the registries for `muster`, and accepts an endpoint of any name.
             discovery: Whether to also use the nodes that the known nodes list (`MUSTER_NO_DISCOVERY`). Default: yes.
             wait_for_ready: Whether calls wait, within their timeout, for a cluster that is still starting. By default
                 they fail at once while no node has ever been reached, because the address is probably wrong.
@@ -96,10 +98,13 @@ class BaseClient(EngineUser):
             timeout = arguments.parse_duration(environment.get("timeout") or "10s")
         if discovery is None:
             discovery = not _config.parse_switch("MUSTER_NO_DISCOVERY", environment.get("no_discovery") or "false")
+        if cluster is None:
+            cluster = environment.get("cluster")
         settings = Settings(
             endpoints=nodes,
             registries=registries,
-            cluster=_config.check_cluster_name(environment.get("cluster") or "muster" if cluster is None else cluster),
+            cluster=_config.check_cluster_name("muster" if cluster is None else cluster),
+            checks_cluster_name=cluster is not None,
             scheme=scheme,
             discovery=discovery,
             has_implicit_addresses=has_implicit_addresses,
@@ -134,7 +139,11 @@ class BaseClient(EngineUser):
         return tuple(self._engine.cluster.routes.endpoints)
 
     def set_token(self, token: str) -> None:
-        """Replaces the client's token or password for all later requests, including the renewals of its locks."""
+        """Replaces the client's token or password for all later requests, including the renewals of its locks.
+
+        Call it before the old token expires. Watches and waits for locks then continue without a gap, and otherwise
+        raise `AuthenticationError`.
+        """
         self._first_engine.credentials.authorization = _config.format_bearer(token)
 
     def _close(self) -> Steps[None]:

@@ -1,7 +1,8 @@
 """Combines a client's arguments with the `MUSTER_*` variables and the file in `MUSTER_CONFIG`, in that precedence.
 
 Settings that only make sense together form a group: the addresses, the login, and the certificates. If an argument
-belongs to a group, the environment does not add to that group, so a stray variable cannot override the argument.
+belongs to a group, the environment does not add to that group, so a stray variable cannot override the argument. Nor
+does the file add to the addresses in the variables. `client/testdata/addresses.txt` has the cases.
 """
 
 import base64
@@ -38,7 +39,16 @@ class Environment:
     def get(self, flag: str) -> str | None:
         """Returns the value of a flag such as `registry_address`. The items of a list are separated by commas."""
         variable = "MUSTER_PROFILE_DIR" if flag == "profile" else f"MUSTER_{flag.upper()}"
-        value = self._variables.get(variable, self._file.get(flag))
+        return self._variables.get(variable) or self._get_from_file(flag)
+
+    def list_address_sources(self) -> list[tuple[str | None, str | None]]:
+        """Returns the endpoints and the registries of each source that has any, in the order of precedence."""
+        variables = self._variables.get("MUSTER_ENDPOINT"), self._variables.get("MUSTER_REGISTRY_ADDRESS")
+        file = self._get_from_file("endpoint"), self._get_from_file("registry_address")
+        return [source for source in (variables, file, (DEFAULT_ENDPOINT, None)) if any(source)]
+
+    def _get_from_file(self, flag: str) -> str | None:
+        value = self._file.get(flag)
         if isinstance(value, list):
             return ",".join(map(str, value))
         return None if value is None else str(value)
@@ -49,8 +59,7 @@ def resolve_addresses(
 ) -> tuple[tuple[str, ...], tuple[str, ...], str]:
     """Returns the addresses of nodes and registries, and the scheme for discovered addresses."""
     if endpoints is None and registries is None:
-        registries = environment.get("registry_address")
-        endpoints = environment.get("endpoint") or (None if registries else DEFAULT_ENDPOINT)
+        endpoints, registries = environment.list_address_sources()[0]
     endpoints = _split_addresses(endpoints)
     registries = _split_addresses(registries)
     if not endpoints and not registries:

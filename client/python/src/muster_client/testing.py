@@ -127,7 +127,7 @@ def _new_stand_in_finder(endpoint: str, stand_ins: dict[Engine, Client]) -> Call
     def find_stand_in(engine: Engine) -> Engine | None:
         settings = engine.cluster.settings
         addresses = {url.partition("://")[2] for url in settings.endpoints + settings.registries}
-        if engine.is_closed or addresses == {endpoint}:
+        if engine.is_closed or (addresses == {endpoint} and not settings.checks_cluster_name):
             return None
         if not (settings.has_implicit_addresses or addresses & real_addresses or (outer and outer(engine))):
             return None
@@ -145,8 +145,10 @@ def _find_real_addresses() -> set[str]:
     """Returns the default address and the addresses in the environment, which a program may also pass as arguments."""
     addresses = {_config.DEFAULT_ENDPOINT, "localhost:8050", "[::1]:8050"}
     with contextlib.suppress(InvalidArgumentError):
-        nodes, registries, _ = _config.resolve_addresses(_config.Environment(os.environ), None, None, needs_tls=False)
-        addresses |= {url.partition("://")[2] for url in nodes + registries}
+        environment = _config.Environment(os.environ)
+        for source in environment.list_address_sources():
+            nodes, registries, _ = _config.resolve_addresses(environment, *source, needs_tls=False)
+            addresses |= {url.partition("://")[2] for url in nodes + registries}
     return addresses
 
 

@@ -131,7 +131,7 @@ impl Client {
             Err(dispute) if self.cluster_id().is_none() => {
                 return Err(failure(FailureKind::Other, dispute.to_string()));
             }
-            Ok(Some(record)) => self.follow(record),
+            Ok(Some(record)) => self.follow_named(record),
             Ok(None) | Err(_) => {}
         }
         let recorded = self.cluster_id().filter(|_| !matches!(record, Ok(None)));

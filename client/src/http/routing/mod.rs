@@ -2,6 +2,7 @@
 
 pub(crate) mod discovery;
 pub(crate) mod hedge;
+mod name;
 pub(crate) mod owners;
 pub(crate) mod pin;
 pub(crate) mod retry;

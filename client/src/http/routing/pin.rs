@@ -53,6 +53,8 @@ struct State {
     was_served: bool,
     /// The clusters that the client has left before that. The application has seen nothing of them that could be lost.
     skipped: BTreeSet<Uuid>,
+    /// The last cluster that a registry or a node has confirmed to have the configured name.
+    named: Option<Uuid>,
 }
 
 /// A registry lists several clusters under this name, and its record does not settle which one is meant.
@@ -61,7 +63,7 @@ struct State {
 pub(crate) struct Dispute(String);
 
 /// Returns the cluster that a node speaks for: its own, or its successor if the node refuses because it is fenced.
-fn read_sighting(response: &Response) -> Option<Sighting> {
+pub(super) fn read_sighting(response: &Response) -> Option<Sighting> {
     let id = response.header_uuid(header::SUCCESSOR).or_else(|| response.header_uuid(header::CLUSTER))?;
     let replaces = response.header_text(header::REPLACES).into_iter().flat_map(|ids| ids.split(','));
     Some(Sighting { id, replaces: replaces.filter_map(|id| id.trim().parse().ok()).collect(), is_registered: false })
@@ -70,6 +72,11 @@ fn read_sighting(response: &Response) -> Option<Sighting> {
 impl ClusterPin {
     pub(crate) fn is_replaced(&self, cluster: Uuid) -> bool {
         self.lock_state().lineage.is_replaced(cluster)
+    }
+
+    /// Returns whether `cluster` is known to have the configured name.
+    pub(super) fn has_name(&self, cluster: Uuid) -> bool {
+        self.lock_state().named == Some(cluster)
     }
 
     fn lock_state(&self) -> MutexGuard<'_, State> {
@@ -120,7 +127,7 @@ impl Client {
         let mut probes = FuturesUnordered::from_iter(endpoints.iter().map(|endpoint| self.probe_briefly(endpoint)));
         let mut seen = Vec::new();
         while let Some(response) = probes.next().await {
-            seen.extend(response.as_ref().and_then(read_sighting));
+            seen.extend(response.filter(|it| !self.has_other_name(it)).as_ref().and_then(read_sighting));
             // An endpoint that has failed does not count, but one that may still respond does.
             let count = |id: Uuid| seen.iter().filter(|it| it.id == id).count();
             if let Some(at) = seen.iter().position(|it| count(it.id) * 2 > seen.len() + probes.len()) {
@@ -206,10 +213,19 @@ impl Client {
         let mut is_recorded = false;
         for mut record in records.into_values() {
             record.is_registered &= !is_recorded;
-            self.follow(&record);
+            self.follow_named(&record);
             is_recorded |= self.cluster_id() == Some(record.id);
         }
         is_recorded
+    }
+
+    /// Like [`Self::follow`], for a cluster that is known to have the configured name.
+    pub(super) fn follow_named(&self, sighting: &Sighting) {
+        self.follow(sighting);
+        let mut state = self.shared.pin.lock_state();
+        if state.lineage.current() == Some(sighting.id) {
+            state.named = Some(sighting.id);
+        }
     }
 
     /// Pins the client to the sighted cluster, if the rules allow that.

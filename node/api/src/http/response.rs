@@ -20,6 +20,7 @@ use uuid::Uuid;
 pub(super) const NODE: HeaderName = HeaderName::from_static(muster::NODE);
 /// `Muster-Cluster`.
 pub(super) const CLUSTER: HeaderName = HeaderName::from_static(muster::CLUSTER);
+pub(super) const CLUSTER_NAME: HeaderName = HeaderName::from_static(muster::CLUSTER_NAME);
 pub(super) const SUCCESSOR: HeaderName = HeaderName::from_static(muster::SUCCESSOR);
 pub(super) const REPLACES: HeaderName = HeaderName::from_static(muster::REPLACES);
 const LEADER: HeaderName = HeaderName::from_static(muster::LEADER);

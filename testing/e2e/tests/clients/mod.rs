@@ -1,5 +1,6 @@
 //! What applications see: keys, watches, locks, the ring and the command line.
 
+mod addresses;
 mod cache;
 mod cli;
 mod configuration;

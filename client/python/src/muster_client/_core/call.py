@@ -31,7 +31,7 @@ from ..errors import (
 )
 from .arguments import format_duration
 from .cluster import Cluster, Sighting
-from .messages import Cause, Kind, NoResponseError, Request, Response, TemporaryProxyError
+from .messages import Cause, Kind, NoResponseError, Request, Response, TemporaryProxyError, WrongNameError
 from .retry import Next, max_backoff, next_step
 from .session import DEDUP_WINDOW, WriteId
 
@@ -269,6 +269,7 @@ class Call:
             self._maybe_applied |= error.maybe_applied
             self._last_refusal = error
             self._timeouts.clear()
+            self._rejections[attempt.endpoint] += isinstance(error, WrongNameError)
         if step is Next.GIVE_UP:
             raise self._final_error(error)
 

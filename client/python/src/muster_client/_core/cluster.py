@@ -48,6 +48,7 @@ class Cluster:
 
     Attributes:
         id: The cluster that the client is pinned to.
+        named_id: The last cluster that a registry or a node has confirmed to have the configured name.
         revision: The highest revision that the client has seen. Later reads show at least this state.
         has_responded: Whether any node has ever responded. If none has, the addresses are probably wrong.
     """
@@ -58,6 +59,7 @@ class Cluster:
         self.routes = Routes(settings.endpoints, random)
         self.session = Session(random)
         self.id: str | None = None
+        self.named_id: str | None = None
         self.revision = 0
         self.has_responded = False
         self._replaced: set[str] = set()
@@ -71,6 +73,7 @@ class Cluster:
         """Continues from what the parent process knew before `fork()`, but not in its session."""
         self.routes = parent.routes
         self.id = parent.id
+        self.named_id = parent.named_id
         self.revision = parent.revision
         self.has_responded = parent.has_responded
         self._replaced = parent._replaced
@@ -131,6 +134,16 @@ class Cluster:
         self.revision = 0
         self.session.restart()
         self.routes = Routes(self.settings.endpoints, self.random)
+
+    def follow_named(self, sighting: Sighting) -> None:
+        """Like `follow`, for a cluster that is known to have the configured name."""
+        self.follow(sighting)
+        if self.id == sighting.cluster_id:
+            self.named_id = self.id
+
+    def needs_name_check(self, cluster_id: str | None) -> bool:
+        """Returns whether a request for `cluster_id` must wait until a node has confirmed the cluster's name."""
+        return self.settings.checks_cluster_name and (cluster_id is None or cluster_id != self.named_id)
 
     def check_not_replaced(self, used_id: str | None, *, in_background: bool) -> None:
         """Raises `ClusterReplacedError` if an operation has so far used another cluster than the current one.

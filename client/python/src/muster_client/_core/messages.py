@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from http.client import responses
 from typing import Any, Generic, TypeVar
-from urllib.parse import quote, urlencode
+from urllib.parse import quote, unquote, urlencode
 
 from .. import errors
 from ..errors import MusterError
@@ -136,6 +136,11 @@ class Response:
         return "muster-node" in self.headers
 
     @property
+    def cluster_name(self) -> str | None:
+        """The name of the node's cluster, in a response to `/livez`."""
+        return unquote(self.headers.get("muster-cluster-name", "")) or None
+
+    @property
     def etag(self) -> int | None:
         """The revision in the `ETag`, also in the forms that compressing proxies make of it."""
         match = re.fullmatch(r'(?:W/)?"([0-9]+)(?:-[a-z]+)?"', self.headers.get("etag", ""))
@@ -200,6 +205,10 @@ class Response:
 
 class TemporaryProxyError(errors.ProtocolError):
     """A proxy has responded with a status that may pass, such as 429."""
+
+
+class WrongNameError(errors.UnavailableError):
+    """A node belongs to a cluster with another name than the given one."""
 
 
 class NoResponseError(MusterError):

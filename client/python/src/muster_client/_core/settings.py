@@ -16,6 +16,7 @@ class Settings:
     """The settings of a client. Addresses have the form `scheme://host:port`, and times are in seconds.
 
     Attributes:
+        checks_cluster_name: Whether the application has given `cluster`, so that the nodes must have that name.
         scheme: The scheme of discovered addresses.
         has_implicit_addresses: Whether the addresses come from the environment or are the default.
     """
@@ -23,6 +24,7 @@ class Settings:
     endpoints: tuple[str, ...] = ()
     registries: tuple[str, ...] = ()
     cluster: str = "muster"
+    checks_cluster_name: bool = False
     scheme: str = "http"
     discovery: bool = True
     has_implicit_addresses: bool = False

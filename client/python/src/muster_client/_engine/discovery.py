@@ -135,7 +135,7 @@ class Discovery:
         is_confirmed = False
         for record in [_to_sighting(task.result()) for task in asked if task.done()]:
             if record and (not is_confirmed or self._cluster.id in record.replaces):
-                self._cluster.follow(record)
+                self._cluster.follow_named(record)
                 is_confirmed |= self._cluster.id == record.cluster_id
 
     def close(self) -> None:
@@ -223,7 +223,7 @@ class Discovery:
         )
         nodes = [node for node in listing["nodes"] if not node.get("replica")]
         if record := _to_sighting(cluster):
-            self._cluster.follow(record)
+            self._cluster.follow_named(record)
         if record or cluster.get("disputed"):
             if self._cluster.id is None:
                 raise UnavailableError(f"several clusters are called {self._settings.cluster!r}; run `muster doctor`")
@@ -296,11 +296,13 @@ class Discovery:
             return None
 
     async def _probe(self, endpoint: str) -> Response | None:
-        """Returns the response of `endpoint` to `/livez`, if there is one."""
+        """Returns the response of `endpoint` to `/livez`, unless it has none or has the wrong cluster name."""
         try:
-            return await race(self._fetch(endpoint, Request(path="/livez", decode=Response.json)), timeout=TIMEOUT)
+            response = await race(self._fetch(endpoint, Request(path="/livez", decode=Response.json)), timeout=TIMEOUT)
         except (MusterError, TimeLimitError):
             return None
+        has_other_name = response.cluster_name not in (None, self._settings.cluster)
+        return None if has_other_name and self._settings.checks_cluster_name else response
 
     async def _send(self, endpoint: str, request: Request[T]) -> T:
         return (await self._fetch(endpoint, request)).decode(request)

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from .._core.call import Attempt, Call
 from .._core.cluster import Cluster, Sighting
-from .._core.messages import Kind, NoResponseError, Request, Response
+from .._core.messages import Kind, Request, Response
 from .._core.settings import Settings
-from ..errors import ClosedError, UnavailableError
+from ..errors import ClosedError, MusterError, UnavailableError
 from .connection import PIECE, Connection
 from .credentials import Credentials
 from .discovery import Discovery
 from .host import check_threads_can_run
+from .name import check_cluster_name
 from .probe import detect_stall
 from .tasks import Signal, TimeLimitError, abandon, acquire_permit, now, race, spawn
 from .thread import current_thread
@@ -171,7 +172,7 @@ class Engine:
                     continue
                 attempt = running.pop(task)
                 error = task.exception()
-                if isinstance(error, NoResponseError):
+                if isinstance(error, MusterError):
                     call.handle_failure(attempt, error, now())
                 elif self._handle_response(call, attempt, *task.result()):
                     response, stream = task.result()
@@ -198,6 +199,8 @@ class Engine:
 
     async def _send_attempt(self, attempt: Attempt) -> tuple[Response, Connection | None]:
         deadline = now() + attempt.timeout
+        if self.cluster.needs_name_check(attempt.request.cluster_id):
+            attempt = await check_cluster_name(self.cluster, self.transport, attempt)
         response, connection = await self.transport.send(attempt)
         if sighting := Sighting.from_response(response):
             self.cluster.follow(sighting)

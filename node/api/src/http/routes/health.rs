@@ -13,8 +13,10 @@ use std::sync::atomic::Ordering;
 use actix_web::http::StatusCode;
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::health::{Check, Health};
+use muster_api::key::ESCAPED;
 use muster_server::admin::AdminError;
 use muster_server::admin::readiness::{WaitKind, Waiting};
+use percent_encoding::utf8_percent_encode;
 
 use super::Route;
 use crate::AppState;
@@ -39,8 +41,12 @@ type Checks = BTreeMap<String, Check>;
         BadRequest,
     ),
 ))]
-pub(super) async fn handle_livez(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
-    liveness_response(request)
+pub(super) async fn handle_livez(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut response = liveness_response(request)?;
+    if let Ok(name) = utf8_percent_encode(&app.cluster_reports.cluster_name, ESCAPED).to_string().try_into() {
+        response.headers_mut().insert(response::CLUSTER_NAME, name);
+    }
+    Ok(response)
 }
 
 /// Run one check, in the format of etcd.

@@ -222,7 +222,7 @@ routes! {
 
     Version "/version" { GET | HEAD by Anyone as Health => gateway::get_etcd_version(request), }
     Health "/health" { GET | HEAD by Anyone as Health => gateway::get_etcd_health(app, request), }
-    Live "/livez" { GET | HEAD by Anyone as Health => health::handle_livez(request), }
+    Live "/livez" { GET | HEAD by Anyone as Health => health::handle_livez(app, request), }
     LiveCheck "/livez/{check}" { GET | HEAD by Anyone as Health => health::handle_single_livez_check(request), }
     Ready "/readyz" { GET | HEAD by Anyone as Health => health::handle_readyz(app, request), }
     ReadyCheck "/readyz/{check}" { GET | HEAD by Anyone as Health => health::handle_single_readyz_check(app, request), }

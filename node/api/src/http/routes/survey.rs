@@ -38,7 +38,7 @@ const RING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The cached results of the latest queries of all members.
 #[derive(Debug)]
 pub(crate) struct ClusterReportCache {
-    cluster_name: String,
+    pub(super) cluster_name: String,
     /// The health as root sees it, and as other users do.
     health: CachedReport<[ClusterHealth; 2]>,
     events: CachedReport<ClusterEvents>,
