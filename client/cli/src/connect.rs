@@ -1,6 +1,7 @@
 //! The global flags for connecting and authenticating to the cluster.
 
 mod addresses;
+mod token_file;
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -12,6 +13,7 @@ use muster_client::{Builder, Client, Consistency, Credentials, Error, Login, Reg
 use muster_secret::SecretFile;
 
 use self::addresses::Addresses;
+use self::token_file::TokenFile;
 use crate::output::shell_quote;
 
 /// The client port of a node that runs with its defaults on this machine.
@@ -26,6 +28,9 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct ConnectOptions {
+    #[command(flatten)]
+    token_file: TokenFile,
+
     #[command(flatten)]
     addresses: Addresses,
 
@@ -174,13 +179,21 @@ impl ConnectOptions {
 
     /// Builds a client that uses `timeout` for each call.
     pub(crate) fn build_client_with_timeout(&self, timeout: Duration) -> Result<Client, Error> {
-        self.client_builder(timeout)?.build()
+        self.finish_client(self.client_builder(timeout)?)
     }
 
     /// Builds a client for a command that has `--consistency`.
     pub(crate) fn build_reading_client(&self, args: &ConsistencyArgs) -> Result<Client, Error> {
         let builder = self.client_builder(self.timeout())?;
-        args.consistency.into_iter().fold(builder, Builder::consistency).build()
+        self.finish_client(args.consistency.into_iter().fold(builder, Builder::consistency))
+    }
+
+    fn finish_client(&self, builder: Builder) -> Result<Client, Error> {
+        let client = builder.build()?;
+        if self.as_user.is_none() {
+            self.token_file.keep_current(&client);
+        }
+        Ok(client)
     }
 
     pub(crate) fn client_builder(&self, timeout: Duration) -> Result<Builder, Error> {

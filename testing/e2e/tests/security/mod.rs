@@ -7,3 +7,4 @@ mod revocation;
 mod roles;
 mod secret;
 mod tls;
+mod tokens;
