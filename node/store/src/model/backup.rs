@@ -27,7 +27,31 @@ pub enum Item {
     },
     /// A key and its value. A value of `None` deletes the key, which happens only when replaying the history in an etcd
     /// snapshot.
-    Key(Bytes, Option<Versioned>),
+    Key(Bytes, Option<KeyRecord>),
+}
+
+/// A key's value and metadata in a backup. It is separate from [`Versioned`], so that a new field there cannot change
+/// the format of backups.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyRecord {
+    /// The bytes of the value.
+    pub value: Bytes,
+    /// The `Content-Type` that the value was written with.
+    pub content_type: Option<Bytes>,
+    /// The revision that created the key.
+    pub create_revision: u64,
+    /// The revision that last modified the key.
+    pub modify_revision: u64,
+    /// The number of writes to the key since it was created.
+    pub version: u64,
+    /// The lease that the key is attached to.
+    pub lease: Option<LeaseId>,
+}
+
+impl From<Versioned> for KeyRecord {
+    fn from(Versioned { value, content_type, create_revision, modify_revision, version, lease }: Versioned) -> Self {
+        Self { value, content_type, create_revision, modify_revision, version, lease }
+    }
 }
 
 impl Item {

@@ -17,7 +17,7 @@ use muster_etcd_wire::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
 use muster_etcd_wire::{Message, grpc};
 use muster_store::model::LeaseId;
 use muster_store::model::auth::users::{Secrets, User, Users};
-use muster_store::model::backup::Item;
+use muster_store::model::backup::{Item, KeyRecord};
 
 use super::bolt::Bolt;
 use crate::service::backup::BackupHeader;
@@ -63,7 +63,7 @@ pub(super) fn for_each_item(
         let is_delete = revision_key.len() > 17;
         // An old version of a key may refer to an expired lease. Skip that version's value, because a later change
         // replaces or deletes the key anyway.
-        let found = Some(from_etcd_key_value(kv))
+        let found = Some(KeyRecord::from(from_etcd_key_value(kv)))
             .filter(|found| !is_delete && found.lease.is_none_or(|lease| leases.contains(&lease)));
         match (key.len() > MAX_STORED_KEY, is_delete) {
             (false, _) => return visit(Item::Key(key, found)),

@@ -22,7 +22,7 @@ pub(crate) fn backup(mut bytes: &[u8]) {
 pub(crate) fn backup_samples() -> Vec<Vec<u8>> {
     let key = Item::Key(
         "a".into(),
-        Some(from_etcd_key_value(KeyValue { value: "1".into(), lease: 3, ..KeyValue::default() })),
+        Some(from_etcd_key_value(KeyValue { value: "1".into(), lease: 3, ..KeyValue::default() }).into()),
     );
     let file = |item: &Item| {
         let mut bytes = [&MAGIC[..], &FORMAT.to_le_bytes()].concat();

@@ -575,7 +575,9 @@ mod tests {
         let key = |mod_revision| {
             Item::Key(
                 "a".into(),
-                Some(crate::service::etcd::from_etcd_key_value(KeyValue { mod_revision, ..KeyValue::default() })),
+                Some(
+                    crate::service::etcd::from_etcd_key_value(KeyValue { mod_revision, ..KeyValue::default() }).into(),
+                ),
             )
         };
         assert!(is_taken(key(7)) && !is_taken(key(8)));

@@ -7,6 +7,7 @@ use crate::engine::Garbage;
 use crate::error::StateError;
 use crate::event_log::EventLogPosition;
 use crate::event_log::record::{EXPIRED, EventRecord};
+use crate::model::backup::KeyRecord;
 use crate::model::quota::Owner;
 use crate::model::{
     Compare, Cursor, Increment, IncrementError, Keys, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection,
@@ -269,10 +270,10 @@ impl Applier<'_> {
     }
 
     /// Restores a key with its metadata from a backup, or removes the key if `found` is `None`.
-    pub(super) fn load_key_from_backup(&mut self, key: &[u8], found: Option<Versioned>) -> Result<(), StateError> {
+    pub(super) fn load_key_from_backup(&mut self, key: &[u8], found: Option<KeyRecord>) -> Result<(), StateError> {
         let before = self.read_key_row(key)?.and_then(|(_, head)| head.lease);
         self.move_key_between_leases(key, before, found.as_ref().and_then(|found| found.lease))?;
-        let Some(Versioned { value, content_type, create_revision, modify_revision, version, lease }) = found else {
+        let Some(KeyRecord { value, content_type, create_revision, modify_revision, version, lease }) = found else {
             self.set_row(rows::row_name(KEY, key), None);
             return Ok(());
         };

@@ -26,7 +26,7 @@ use super::read::ClusterRows;
 use super::{HistoryGuard, read};
 use crate::engine::Snapshot;
 use crate::error::StateError;
-use crate::model::backup::Item;
+use crate::model::backup::{Item, KeyRecord};
 use crate::model::{
     Compare, Keys, LeaseId, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnOutcome, TxnResult, Versioned,
 };
@@ -288,7 +288,7 @@ impl Reader {
             let Some((name, stored)) = prefetched.pop_front() else { return Ok(()) };
             let key = &name[1..];
             let found = self.visit_key_at_revision(key, Some(&stored), self.revision(), |row| row.read())?;
-            if visit(Item::Key(Bytes::copy_from_slice(key), found)).is_break() {
+            if visit(Item::Key(Bytes::copy_from_slice(key), found.map(KeyRecord::from))).is_break() {
                 return Ok(());
             }
         }
