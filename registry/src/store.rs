@@ -532,4 +532,21 @@ mod tests {
             assert!(message.contains("format 3") && message.contains(name), "{message}");
         }
     }
+
+    #[test]
+    fn the_files_keep_their_layout() {
+        let dir = TempDir::new().unwrap();
+        let (store, _) = Store::open(dir.path()).unwrap();
+        let mut record = BootstrapRecord::new(id(100), id(2));
+        record.replaces = vec![id(99)];
+        let replaces = record.replaces.clone();
+        let full = Member { fenced: true, restored: true, replica: true, created: Some(7), replaces, ..member(2) };
+        store.write_records(&BTreeMap::from([("muster".to_owned(), record)])).unwrap();
+        store.write_nodes(&[member(1), full]).unwrap();
+        let mut section = muster_test_support::formats::Section::new("The registry's files");
+        for name in [RECORDS, NODES] {
+            section.text(name, &std::fs::read_to_string(dir.path().join(name)).unwrap());
+        }
+        section.assert_reviewed();
+    }
 }

@@ -292,4 +292,30 @@ mod tests {
         let bytes = Message::Victory { term: u64::MAX, rank: Rank::with_empty_log(Uuid::nil()) }.encode();
         assert_eq!(Message::decode(&bytes), Err(DecodeError::TermTooHigh(u64::MAX)));
     }
+
+    #[test]
+    fn election_messages_keep_their_layout() {
+        let rank =
+            Rank { last_log: LastLogPosition { term: 3, index: 4 }, priority: 5, id: Uuid::from_bytes([0xaa; 16]) };
+        let answer = |stance| Message::Answer { round: 1, term: 2, rank, stance };
+        let mut section = muster_test_support::formats::Section::new("Messages of the election");
+        for message in [
+            Message::Election { round: 1, term: 2, rank },
+            answer(Stance::Contends),
+            answer(Stance::Abstains),
+            answer(Stance::Follows { leader: Uuid::from_bytes([0xbb; 16]), term: 6 }),
+            Message::Victory { term: 2, rank },
+        ] {
+            // A new variant needs a sample above, and does not compile until it has a label here.
+            let label = match message {
+                Message::Election { .. } => "Election",
+                Message::Answer { stance: Stance::Contends, .. } => "Answer, Contends",
+                Message::Answer { stance: Stance::Abstains, .. } => "Answer, Abstains",
+                Message::Answer { stance: Stance::Follows { .. }, .. } => "Answer, Follows",
+                Message::Victory { .. } => "Victory",
+            };
+            section.bytes(label, message.encode());
+        }
+        section.assert_reviewed();
+    }
 }

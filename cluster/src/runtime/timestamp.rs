@@ -170,4 +170,14 @@ mod tests {
         let mut file = TimestampFile::new(directory.path().join("none").join("stamp"));
         assert!(file.store(HlcTimestamp::from_bits(1)).is_err());
     }
+
+    #[test]
+    fn timestamp_files_keep_their_layout() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("stamp");
+        TimestampFile::new(&path).store(HlcTimestamp::from_bits(7)).unwrap();
+        let mut section = muster_test_support::formats::Section::new("Gossip: the last incarnation");
+        section.bytes("the file stamp", fs::read(path).unwrap());
+        section.assert_reviewed();
+    }
 }

@@ -281,10 +281,6 @@ mod tests {
         let without = NodeMetadata { bootstrap_vote: None, ..metadata.clone() };
         assert_eq!(NodeMetadata::decode(&without.encode()), Some(without));
         let mut bytes = metadata.encode().to_vec();
-        muster_test_support::transcript::assert_matches(
-            "testdata/metadata-encoding.txt",
-            &format!("{}\n", bytes.escape_ascii()),
-        );
         assert_eq!(NodeMetadata::decode(&bytes), Some(metadata.clone()));
         bytes.extend([1, 2, 3]);
         assert_eq!(NodeMetadata::decode(&bytes), Some(metadata));

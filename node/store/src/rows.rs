@@ -472,13 +472,6 @@ mod tests {
         assert!(expiry_row_name(255, "z") < expiry_row_name(256, "a"));
     }
 
-    /// If this changes, the next release cannot read the state of this one.
-    #[test]
-    fn a_row_keeps_its_encoding() {
-        let numbers = [1, 2, 1, 0, u64::MAX].map(u64::to_le_bytes).concat();
-        assert_eq!(encode_key_row(PLAIN, None, b"v"), [&numbers[..], b"\xff\xffv"].concat());
-    }
-
     #[test]
     fn a_range_has_the_rows_of_its_keys() {
         let some = [&b""[..], b"a", b"a\0", b"a\xff", b"a\xff\xff", b"b", b"\xff"].map(Bytes::from_static);

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic of the harness is the verdict of the test")]
 
 pub mod checkers;
+pub mod formats;
 pub mod fuzz;
 pub mod history;
 pub mod seeds;

@@ -208,3 +208,66 @@ fn length_constants_are_correct() {
         "two of the longest statements fit beside a probe"
     );
 }
+
+#[test]
+fn packets_and_prefaces_keep_their_layout() {
+    let (id, other) = (Uuid::from_bytes([0xaa; 16]), Uuid::from_bytes([0xbb; 16]));
+    let [v4, v6]: [SocketAddr; 2] = ["192.0.2.1:8051", "[2001:db8::1]:8051"].map(|text| text.parse().unwrap());
+    let (timestamp, payload) = (HlcTimestamp::from_bits(3), Bytes::from_static(b"payload"));
+    let versions = VersionRange { min: 5, max: 6 };
+    let incarnation = Incarnation { timestamp, boot: 4, address: v4, versions, metadata: payload.as_ref().into() };
+    let removed = |reason| Statement::Removed { id, removal: Removal { timestamp, reason }, age_secs: 4 };
+    let mut section = muster_test_support::formats::Section::new("Gossip");
+    for message in [
+        Message::Ping { seq: 1, target: id },
+        Message::Ack { seq: 1, subject: id },
+        Message::PingReq { seq: 1, target: id, address: v6 },
+        Message::Statement(Statement::Alive { id, incarnation: Arc::new(incarnation) }),
+        Message::Statement(Statement::Suspect { id, timestamp, by: vec![other] }),
+        Message::Statement(removed(RemovalReason::Failed)),
+        Message::Statement(removed(RemovalReason::Left)),
+        Message::Broadcast { origin: id, boot: 1, seq: 2, payload: payload.clone() },
+        Message::Direct { to: id, payload },
+        Message::Sync,
+        Message::Nack { seq: 1, subject: id },
+        Message::Digest { sum: 1 },
+        Message::Buckets { sums: vec![1, 2] },
+        Message::Hashes { buckets: 16, bucket: 2, rows: vec![(id, 3)] },
+        Message::Want { ids: vec![id, other] },
+        Message::Page { after: id, complete: true },
+    ] {
+        // A new variant needs a sample above, and does not compile until it has a label here.
+        let label = match &message {
+            Message::Ping { .. } => "Ping",
+            Message::Ack { .. } => "Ack",
+            Message::PingReq { .. } => "PingReq",
+            Message::Statement(Statement::Alive { .. }) => "Alive",
+            Message::Statement(Statement::Suspect { .. }) => "Suspect",
+            Message::Statement(Statement::Removed { .. }) => "Removed",
+            Message::Broadcast { .. } => "Broadcast",
+            Message::Direct { .. } => "Direct",
+            Message::Sync => "Sync",
+            Message::Nack { .. } => "Nack",
+            Message::Digest { .. } => "Digest",
+            Message::Buckets { .. } => "Buckets",
+            Message::Hashes { .. } => "Hashes",
+            Message::Want { .. } => "Want",
+            Message::Page { .. } => "Page",
+        };
+        section.bytes(label, message.encode());
+    }
+    let cluster = ClusterHash::from_name("muster");
+    let mut packet = [&encode_header(cluster, id)[..], &Message::Sync.encode()[..]].concat();
+    sum::insert_checksum(&mut packet);
+    let preface = Preface::new(StreamKind::Application(17), cluster, id, Some(other));
+    section
+        .bytes("an unencrypted packet", &packet)
+        .bytes("the length of a frame", encode_frame_length(&packet).unwrap())
+        .bytes("a preface", preface.encode())
+        .bytes("its response", preface.build_response(cluster, other).encode());
+    use Refusal::{Busy, OtherCluster, Stopping, UnsupportedKind, Version, WrongMember};
+    for refusal in [Version, OtherCluster, WrongMember, UnsupportedKind, Busy, Stopping] {
+        section.bytes(&format!("the refusal {refusal:?}"), PrefaceResponse::new_refusal(refusal, other).encode());
+    }
+    section.assert_reviewed();
+}

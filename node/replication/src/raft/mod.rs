@@ -26,6 +26,8 @@
 
 mod election;
 mod error;
+#[cfg(test)]
+mod formats;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 pub mod health;

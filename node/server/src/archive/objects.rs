@@ -254,4 +254,18 @@ mod tests {
         let chain = chain_segments(5, segments.into());
         assert_eq!(Vec::from_iter(chain.iter().map(|segment| segment.last)), [9, 12, 15, 30]);
     }
+
+    #[test]
+    fn objects_keep_their_layout() {
+        let segment = SegmentName { last: 2, first: 1, epoch: 3, point: RestorePoint { revision: 4, time: 5 } };
+        let mut section = muster_test_support::formats::Section::new("Archives");
+        section
+            .text("name of a manifest or a snapshot", &UploadId { epoch: 1, serial: 2 }.to_string())
+            .text("name of a segment", &segment.to_string())
+            .bytes("checksum of an entry", entry_checksum(1, b"payload").to_le_bytes())
+            .layout::<Manifest>("a manifest")
+            .layout::<Chunk>("a chunk of a snapshot")
+            .layout::<Segment>("a segment");
+        section.assert_reviewed();
+    }
 }

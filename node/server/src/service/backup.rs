@@ -290,4 +290,17 @@ mod tests {
         assert!(append_frame(&Bytes::from(vec![0; MAX_FRAME]), &mut file).is_err());
         assert!(file.is_empty());
     }
+
+    #[test]
+    fn backups_keep_their_layout() {
+        let mut start = [&MAGIC[..], &FORMAT.to_le_bytes()].concat();
+        append_frame(&BackupHeader { cluster: None, revision: 1, made: 2 }, &mut start).unwrap();
+        let mut section = muster_test_support::formats::Section::new("Backups: the header and the ring");
+        section
+            .bytes("the start of a file", start)
+            .layout::<BackupHeader>("the first frame")
+            .layout::<Option<RingRecord>>("a frame of the ring")
+            .layout::<Summary>("the summary, which is JSON");
+        section.assert_reviewed();
+    }
 }

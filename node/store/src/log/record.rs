@@ -217,14 +217,4 @@ mod tests {
             assert_eq!(parse_record(&flipped, BRAND), None, "bit {bit}");
         }
     }
-
-    #[test]
-    fn the_format_of_version_1_has_not_changed() {
-        let mut bytes = Vec::new();
-        encode_record(&RecordHeader { tag: SegmentTag { salt: 0, ..BRAND }, ..HEAD }, b"ab", &mut bytes);
-        let mut by_hand = [&2_u32.to_le_bytes()[..], &[7, 0, 0, 0, 0, 0, 0, 0], &[3, 0, 0, 0, 0, 0, 0, 0]].concat();
-        by_hand.extend([2, 0, 0, 0, 0, 0, 0, 0, 99, 0, 0, 0, 0, 16, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'a', b'b']);
-        let sum = crc32fast::hash(&by_hand);
-        assert_eq!(bytes, [&sum.to_le_bytes()[..], &by_hand, &[0; 6]].concat());
-    }
 }

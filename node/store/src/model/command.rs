@@ -287,28 +287,3 @@ impl<'a> From<&'a Command> for Encoded<&'a Bytes> {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// If this changes, the next release cannot read the log of this one.
-    const SAMPLE: &[u8] = b"\x05\x00\x01k\x01v\x01\ntext/plain\x03\x02\x05\xac\x02\x01\x00\x01\x00\x05retry\x07\
-        \x01\x01k\x02\x00\x02\x02a/\x00\x03\x06voters\x013\x00\x04\xe8\x07\x00";
-
-    #[test]
-    fn commands_keep_their_encoding() {
-        let put = Put { content_type: Some("text/plain".into()), ..Put::new("k", "v") };
-        let put = Operation::Put(put, Condition::ModifiedAt(vec![5, 300]));
-        let configure = ClusterOperation::Configure { name: "voters".into(), value: "3".into() };
-        let writes: Vec<Write> = vec![
-            Write { envelope: Envelope::keyed(Idempotency { key: "retry".into(), digest: 7 }), ..put.into() },
-            Operation::Delete("k".into(), Condition::Absent).into(),
-            Operation::DeletePrefix("a/".into()).into(),
-            configure.into(),
-            ClusterOperation::SkipRevisions { count: 1_000 }.into(),
-        ];
-        assert_eq!(postcard::to_stdvec(&writes).unwrap().escape_ascii().to_string(), SAMPLE.escape_ascii().to_string());
-        assert_eq!(postcard::from_bytes::<Vec<Write>>(SAMPLE).unwrap(), writes);
-    }
-}

@@ -22,7 +22,7 @@ const MAX_LANDMARKS: usize = 512;
 
 /// What distinguishes an entry from others at the same position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-enum Fingerprint {
+pub(crate) enum Fingerprint {
     /// The run id of the leader that has appended the entry.
     RunId(u64),
     /// The checksum of an entry without a run id.

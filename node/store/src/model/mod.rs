@@ -9,7 +9,7 @@ mod broken_rule;
 pub(crate) mod command;
 pub(crate) mod error;
 pub mod kv;
-mod landmarks;
+pub(crate) mod landmarks;
 pub mod lessor;
 mod position;
 pub mod quota;

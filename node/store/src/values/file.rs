@@ -260,3 +260,23 @@ impl Drop for PackedFileWriter {
         let _: Result<_, _> = fs::remove_file(self.dir.join(UNFINISHED));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use muster_test_support::formats::Section;
+
+    use super::*;
+    use crate::values::Stub;
+
+    #[test]
+    fn stubs_and_packed_files_keep_their_layout() {
+        let mut section = Section::new("Value log");
+        for (label, length) in [("stub of a row below 2 KiB", 2_047), ("stub of a larger row", 2_048)] {
+            let row = vec![7; length];
+            section.bytes(label, Stub::new(1, &row, &row[..3]).encode());
+        }
+        let extents = [Extent { address: 1, offset: 0, length: 2 }, Extent { address: 5, offset: 2, length: 3 }];
+        section.bytes("index of a packed file", encode_extent_index(&extents));
+        section.assert_reviewed();
+    }
+}

@@ -211,7 +211,11 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_read_and_written_unchanged() {
+    fn cache_files_keep_their_layout() {
+        let mut section = muster_test_support::formats::Section::new("A client's cache file");
+        section.text("JSON", SAVED);
+        section.assert_reviewed();
+
         let directory = tempfile::tempdir().unwrap();
         let file = file_with(directory.path(), SAVED);
         let (snapshot, _) = file.read_blocking().unwrap();

@@ -46,7 +46,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// A message to the receiver, which responds to `End` with a [`SnapshotResponse`].
 #[derive(Debug, Serialize, Deserialize)]
-enum Message {
+pub(in crate::raft) enum Message {
     Frame(Bytes),
     End,
     /// Announces a snapshot. The receiver responds with an [`OfferResponse`].

@@ -260,3 +260,20 @@ impl Request for RingCall {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use muster_test_support::formats::Section;
+
+    use super::*;
+
+    #[test]
+    fn the_messages_of_the_ring_keep_their_layout() {
+        let mut section = Section::new("Messages of the ring");
+        section.layout::<RingCall>("stream 19, request").layout::<RingResponse>("stream 19, response");
+        section.variants::<CausalContext>().variants::<Consistency>().variants::<DedupStatus>();
+        section.variants::<Result<KeyState, RingError>>().variants::<RingError>();
+        section.refers_to(&["Dot", "Duration", "Metadata", "Record"]);
+        section.assert_reviewed();
+    }
+}

@@ -1,6 +1,7 @@
 //! The log as a whole, compared with a simple model.
 
 mod corruption;
+mod formats;
 mod full_disk;
 mod recycled;
 mod repair;

@@ -11,6 +11,7 @@ use super::*;
 use crate::options::Thresholds;
 use crate::state::tests::roomy_disk;
 
+mod formats;
 mod random;
 
 fn open(dir: &Path) -> RingStore {

@@ -16,7 +16,7 @@ mod bulk_delete;
 mod keys;
 mod leases;
 mod retries;
-mod sessions;
+pub(super) mod sessions;
 
 use std::collections::BTreeMap;
 use std::ops::Range;

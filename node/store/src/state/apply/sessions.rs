@@ -52,7 +52,7 @@ pub(in crate::state) type RowChange = (Vec<u8>, Option<Bytes>);
 
 /// A row of a session, which has the outcomes of up to [`WRITES_PER_ROW`] writes.
 #[derive(Serialize, Deserialize)]
-struct SessionRow<'a> {
+pub(in crate::state) struct SessionRow<'a> {
     /// The lowest write number that the client may still retry.
     settled_below: u64,
     /// The log time of the session's last write.

@@ -191,4 +191,20 @@ mod tests {
             assert_eq!(parse_frame(&frame[..length], 0), Err(FrameError::Corrupt));
         }
     }
+
+    #[test]
+    fn snapshot_frames_keep_their_layout() {
+        let with_row = |mut frame: Vec<u8>, name: &[u8]| {
+            add_row(&mut frame, name, b"value");
+            finish_frame(frame)
+        };
+        let mut section = muster_test_support::formats::Section::new("Snapshot frames");
+        section
+            .bytes("head", encode_head_frame(VERSION))
+            .bytes("values", with_row(begin_values_frame(1, 0), &7_u64.to_le_bytes()))
+            .bytes("events", encode_events_frame(2, EventLogPosition { address: 5, after_revision: 6 }, b"records"))
+            .bytes("rows", with_row(begin_rows_frame(3, 0), b"key"))
+            .bytes("end", encode_end_frame(4, 9));
+        section.assert_reviewed();
+    }
 }

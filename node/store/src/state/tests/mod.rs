@@ -16,6 +16,7 @@ mod authors;
 mod bit_flips;
 mod corruption;
 mod engine;
+mod formats;
 mod garbage;
 mod healing;
 mod history;

@@ -64,6 +64,8 @@ pub enum Field {
 
 /// A step of a transaction. New variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+// The transcript of the formats needs unique names, and the ring has a `Step` too.
+#[serde(rename = "TxnStep")]
 pub enum Step {
     /// Sets a key.
     Put(Put),
