@@ -5,6 +5,7 @@ mod conditions;
 mod dashboard;
 mod deploy;
 pub(crate) mod findings;
+mod formats;
 mod health;
 pub(crate) mod lifecycle;
 mod memory;

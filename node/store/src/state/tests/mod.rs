@@ -26,6 +26,7 @@ mod model;
 mod random;
 mod reads;
 mod reclaim;
+mod releases;
 mod starts;
 mod values;
 mod writes;
