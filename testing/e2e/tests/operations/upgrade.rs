@@ -1,6 +1,6 @@
 //! Nodes of the previous and the current release run together during a rolling upgrade.
 //!
-//! `MUSTER_OLD_BIN_DIR` names the directory with the binaries of the previous release, which must be a 5.x. The
+//! `MUSTER_OLD_BIN_DIR` names the directory with the binaries of the previous release. The
 //! simulation tests the cluster version without them (`testing/sim/tests/upgrades.rs`).
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
@@ -445,4 +445,75 @@ async fn a_directory_that_the_previous_release_has_created_but_not_joined_starts
     cluster.start_all().await;
     cluster.http.put(cluster.nodes[1].url("/kv/key"), "").ok().await;
     has_version(&cluster, PREVIOUS_VERSION).await;
+}
+
+/// Shell commands in the order in which they run. Each succeeds, and prints the text beside it.
+const COMMANDS: &[(&str, &str)] = &[
+    ("$muster put app/color red && $muster put app/color blue --ttl 1h && $muster get app/color", "blue"),
+    ("$muster get app/absent; echo status $?", "status 3"),
+    ("$muster increment app/count", "1"),
+    ("$muster list app/", "app/count"),
+    ("$muster history app/color", "red"),
+    (
+        r#"$muster txn <<<'{"if": [{"key": "app/count", "text": "1"}], "then": [{"get": {"key": "app/color"}}]}'"#,
+        "blue",
+    ),
+    ("read -r event < <(exec $muster watch app/color --start-revision 2 -o json); kill $!; echo $event", "red"),
+    ("mkdir source && printf 8080 >source/PORT && $muster apply source config/ && $muster get config/PORT", "8080"),
+    ("$muster render config/ rendered && cat rendered/PORT", "8080"),
+    ("$muster env config/ PORT -- printenv PORT", "8080"),
+    ("$muster export config/ >export && $muster del --prefix config/ && $muster import export", ""),
+    ("$muster get config/PORT", "8080"),
+    ("$muster revert config/ --yes --change $($muster put config/PORT 1 -o plain) && $muster get config/PORT", "8080"),
+    ("id=$($muster lease grant 1h -o plain) && $muster put leased a --lease $id && $muster lease show $id", "leased"),
+    ("$muster lock job -- echo held", "held"),
+    ("$muster register web/1 address -- $muster get web/1", "address"),
+    ("$muster ring put cart apples && $muster ring get cart", "apples"),
+    ("$muster ring list && $muster ring del cart", "cart"),
+    ("$muster status && $muster status n1", "n1"),
+    ("for view in members leader ring events locks top; do $muster status $view || exit; done", "n1"),
+    ("$muster status du", "app/"),
+    ("$muster cluster config history-keep 48h && $muster cluster config history-keep", "48h"),
+    ("$muster backup backup && $muster verify backup", "keys of /kv"),
+    ("$muster cluster check && $muster cluster compact --all && $muster cluster finalize-upgrade", ""),
+];
+
+/// Runs the commands in a directory of `cluster`. `$muster` is the previous release's program with `flags`.
+async fn run_old_commands(cluster: &Cluster, flags: &str, commands: &[(&str, &str)]) {
+    let dir = cluster.directory("files");
+    std::fs::create_dir_all(&dir).unwrap();
+    let muster = format!("{} {flags}", old("muster").display());
+    for (command, expected) in commands {
+        let script = format!("cd \"$1\"; muster=$2; {command}");
+        let out = system("bash", &["-c", &script, "bash", dir.to_str().unwrap(), &muster]).await.exits(0).out;
+        assert!(out.contains(expected), "{command}: {out}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
+async fn the_previous_command_line_works_with_new_nodes() {
+    let cluster = Plan::new(3).args(&LONG_TIMEOUTS).start().await;
+    let more = [
+        ("$muster status registry", "n3"),
+        ("$muster wait safe-to-stop && $muster cluster transfer-leader", ""),
+        // A busy machine may cause warnings, so only the report counts.
+        ("$muster doctor -o json || true", "findings"),
+    ];
+    run_old_commands(&cluster, &format!("-r {}", cluster.registry.url()), &[COMMANDS, &more].concat()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
+async fn the_previous_command_line_works_with_a_secured_node() {
+    let mut cluster = Plan::new(0).without_registry().lay();
+    let secret = cluster.directory("secret").display().to_string();
+    system(old("muster").to_str().unwrap(), &["secret", "new", &secret]).await.exits(0);
+    cluster.add(&["--secret", &secret]);
+    cluster.nodes[0].start().await;
+    let endpoint = format!("-e {}", cluster.nodes[0].http());
+    let add_user = [("$muster user add shop --read app/ --save-profile shop && $muster user list", "shop")];
+    run_old_commands(&cluster, &format!("{endpoint} --secret {secret}"), &[COMMANDS, &add_user].concat()).await;
+    let as_user = [("$muster get app/color", "blue"), ("! $muster put app/color red 2>&1", "may not write")];
+    run_old_commands(&cluster, &format!("{endpoint} --profile shop"), &as_user).await;
 }
