@@ -13,7 +13,10 @@ use crate::kv::{Item, Page, Value};
 use crate::lease::LeaseId;
 use crate::quantity::Span;
 
-/// Body of `POST /txn`. Each list has up to 128 items, or as many as the node's `--max-txn-ops` allows.
+/// The most conditions of a transaction, and operations per branch, unless the node has `--max-txn-ops`.
+pub const DEFAULT_MAX_OPERATIONS: usize = 4_096;
+
+/// Body of `POST /txn`. Each list has up to 4,096 items, or as many as the node's `--max-txn-ops` allows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, UNIX_EPOCH};
 
+use muster_api::txn::DEFAULT_MAX_OPERATIONS;
 use muster_common::fair::FairSemaphore;
 use muster_listener::{PortBudgets, ResponseBudget, Tls};
 use muster_server::admin::handover::Handover;
@@ -30,6 +31,9 @@ use super::ring_queue::RingQueue;
 /// for a permit.
 const MAX_CONCURRENT_SUMMARY_SCANS: usize = 2;
 
+/// The default of `--max-txn-ops` in etcd's API, which is etcd's own.
+const DEFAULT_ETCD_TXN_OPERATIONS: usize = 128;
+
 /// The write limits of one API.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WriteLimits {
@@ -46,10 +50,16 @@ impl WriteLimits {
         8 * self.txn_operations
     }
 
-    /// The maximum number of array items and object members in a JSON request. It is high enough for the largest
-    /// allowed transaction.
+    /// The maximum number of array items and object members in a JSON request of etcd's API. It is high enough for the
+    /// largest allowed transaction.
     pub(super) fn max_json_elements(self) -> usize {
         32 * self.max_nested_operations()
+    }
+
+    /// Like [`Self::max_json_elements`] for `/txn`, which has no nesting. With all their fields, a condition has 11
+    /// elements, and an operation of either branch has 8.
+    pub(super) fn max_flat_json_elements(self) -> usize {
+        32 * self.txn_operations
     }
 }
 
@@ -67,7 +77,7 @@ pub(crate) struct AppState {
     pub(super) healer: Arc<Healer>,
     pub(super) inspector: Arc<Inspector>,
     pub(super) limits: WriteLimits,
-    /// The write limits for etcd's API and for `/txn`, which may allow larger values than `limits`.
+    /// The write limits for etcd's API, which may allow larger values than `limits`, and fewer operations.
     pub(super) etcd_limits: WriteLimits,
     pub(super) gate: AuthGate,
     pub(super) etcd: EtcdApiState,
@@ -99,6 +109,12 @@ impl AppState {
         self.limits.value_size + (512 << 10)
     }
 
+    /// The write limits for `/txn`. Values may be as large as in etcd's API, because `muster revert` uses this route and
+    /// must be able to restore anything that was written there.
+    pub(super) fn txn_limits(&self) -> WriteLimits {
+        WriteLimits { value_size: self.etcd_limits.value_size, ..self.limits }
+    }
+
     /// Lets the node warn before a budget that clients can hold for long is full.
     pub(super) fn report_budgets(&self, port: PortBudgets) {
         let limits = &self.load_limits;
@@ -123,12 +139,13 @@ impl AppState {
         }
         let max_value_size =
             usize::try_from(flags.max_value_size.unwrap_or(DEFAULT_MAX_VALUE_SIZE).0).unwrap_or(usize::MAX);
-        let limits = WriteLimits { value_size: max_value_size, txn_operations: flags.max_txn_ops.into() };
-        let etcd_limits = match flags.max_value_size {
-            Some(_) => limits,
+        let txn_operations = |default| flags.max_txn_ops.map_or(default, usize::from);
+        let limits = WriteLimits { value_size: max_value_size, txn_operations: txn_operations(DEFAULT_MAX_OPERATIONS) };
+        let etcd_limits = WriteLimits {
             // By default, don't limit the size of individual values. etcd limits only the whole request, and Kubernetes
             // stores values of more than 1 MiB.
-            None => WriteLimits { value_size: usize::MAX, ..limits },
+            value_size: flags.max_value_size.map_or(usize::MAX, |_| max_value_size),
+            txn_operations: txn_operations(DEFAULT_ETCD_TXN_OPERATIONS),
         };
         Self {
             keyspace: keyspace.clone(),

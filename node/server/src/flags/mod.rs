@@ -265,11 +265,11 @@ pub struct Flags {
 
     /// Maximum number of conditions in a transaction, and of operations in each branch.
     ///
-    /// Up to 16384. 128 by default, as in etcd, because other writes wait while a transaction is applied.
-    #[arg(long, env = "MUSTER_MAX_TXN_OPS", value_name = "N", default_value = "128",
-          value_parser = clap::value_parser!(u16).range(1..=16_384))]
+    /// Up to 16384, for both APIs. By default, Muster's API accepts 4096, so that `muster apply` can write that many
+    /// files, and etcd's API accepts 128, like etcd. Other writes wait while a transaction is applied.
+    #[arg(long, env = "MUSTER_MAX_TXN_OPS", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16_384))]
     #[arg(help_heading = "Limits and tuning")]
-    pub max_txn_ops: u16,
+    pub max_txn_ops: Option<u16>,
 
     /// Size of each keyspace's read cache.
     ///
@@ -479,7 +479,7 @@ mod tests {
         assert_eq!((flags.voters.get(), flags.bootstrap_expect, flags.priority), (5, None, 0));
         assert_eq!(flags.replace_after.to_string(), "5m");
         assert_eq!(Timeouts { heartbeat: flags.heartbeat.0, election: flags.election_timeout.0 }, Timeouts::DEFAULT);
-        assert_eq!((flags.max_value_size, flags.max_txn_ops, flags.cache_size.0), (None, 128, 64 << 20));
+        assert_eq!((flags.max_value_size, flags.max_txn_ops, flags.cache_size.0), (None, None, 64 << 20));
         assert!(!flags.name.is_empty() && flags.registry_address.is_empty() && flags.join.is_empty());
     }
 

@@ -1,7 +1,7 @@
 //! The limits for writes hold over both APIs.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
-use muster_api::txn::Operation;
+use muster_api::txn::{Operation, OperationResult};
 use muster_e2e::etcd::{connect, put};
 use muster_e2e::{Cluster, Plan};
 use muster_etcd_wire::messages::*;
@@ -41,4 +41,33 @@ async fn max_txn_ops_sets_the_size_of_transactions() {
         let txn = TxnRequest { success, ..Default::default() };
         assert_eq!(client.call_unary::<Done>(Method::Txn, &txn).await.err(), refusal);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_musters_api_takes_large_transactions_by_default() {
+    let cluster = Cluster::start(1).await;
+    let client = connect(cluster.endpoint(0)).await.unwrap();
+    for (count, refusal) in [(128, None), (129, Some(Status::TOO_MANY_OPERATIONS))] {
+        let put = |key| PutRequest { key: format!("e{key}").into(), ..Default::default() }.into();
+        let txn = TxnRequest { success: (0..count).map(put).collect(), ..Default::default() };
+        assert_eq!(client.call_unary::<Done>(Method::Txn, &txn).await.err(), refusal);
+    }
+
+    for (count, is_accepted) in [(128, true), (129, false)] {
+        let deletes = (0..count).fold(cluster.client().txn(), |txn, _| txn.otherwise(Operation::delete_prefix("e")));
+        assert_eq!(deletes.await.is_ok(), is_accepted);
+    }
+
+    // Each read sees the writes before it, and none of those after it.
+    let steps = |key| [Operation::get(format!("k{key}")), Operation::put(format!("k{key}"), ""), Operation::get("k0")];
+    let txn = || {
+        let last = [Operation::delete("e0"), Operation::get("e0"), Operation::delete_prefix("e"), Operation::get("e1")];
+        (0..1_364).flat_map(steps).chain(last).fold(cluster.client().txn(), |txn, step| txn.then(step))
+    };
+    assert!(txn().then(Operation::get("k")).await.unwrap_err().to_string().contains("at most 4096"));
+    let results = txn().await.unwrap().results;
+    let count = |is_found| {
+        results.iter().filter(|it| matches!(it, OperationResult::Get(it) if it.is_some() == is_found)).count()
+    };
+    assert_eq!((results.len(), count(true), count(false)), (4_096, 1_364, 1_366));
 }

@@ -49,15 +49,15 @@ pub(super) async fn handle_txn(
     query.reject_unknown_parameters()?;
     let longest = app.gate.request_size_limit(&caller(request), app.max_request_size() / 3 * 4);
     let (body, _share) = body::read_request_body(app, request, payload, longest).await?;
-    if complexity::count_json_elements(&body) > app.etcd_limits.max_json_elements() {
-        return Err(ApiError::bad_request(TxnError::TooMany(app.etcd_limits.txn_operations).to_string()));
+    let limits = app.txn_limits();
+    if complexity::count_json_elements(&body) > limits.max_flat_json_elements() {
+        return Err(ApiError::bad_request(TxnError::TooMany(limits.txn_operations).to_string()));
     }
     // Reject an empty body instead of running an empty transaction, because an empty body usually means that the
     // command that should have produced it failed.
     let given = body::parse_json(&body)?;
-    // Use the etcd API's size limits, because `muster revert` uses this route and must be able to restore anything that
-    // was written through etcd's API.
-    let txn = Arc::new(validate_txn(given, app.etcd_limits)?);
+    let txn = Arc::new(validate_txn(given, limits)?);
+    check_prefix_count(&txn, app.etcd_limits.txn_operations)?;
     let done = authorize_and_run(app, request, &txn, options).await?;
     let results =
         txn.executed_steps(&done.path).into_iter().zip(&done.results).map(|(step, result)| match (step, result) {
@@ -168,6 +168,23 @@ pub(in crate::http) fn validate_txn(given: json::Txn, limits: WriteLimits) -> Re
     let txn = Txn { compares, then: steps(given.then)?, otherwise: steps(given.otherwise)? };
     txn.validate(limits.txn_operations).map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok(txn)
+}
+
+/// Limits the conditions and operations on prefixes, whose cost does not depend on their size. Each of them may scan
+/// the same deleted keys again, so thousands would hold up all writes for seconds.
+fn check_prefix_count(txn: &Txn, limit: usize) -> Result<(), ApiError> {
+    let is_prefix = |keys: &Keys| !matches!(keys, Keys::One(_));
+    let scans =
+        |step: &&Step| matches!(step, Step::Delete(keys) | Step::Read(PageQuery { keys, .. }) if is_prefix(keys));
+    let conditions = txn.compares.iter().filter(|compare| is_prefix(&compare.keys)).count();
+    if conditions > limit || [&txn.then, &txn.otherwise].iter().any(|steps| steps.iter().filter(scans).count() > limit)
+    {
+        return Err(ApiError::bad_request(format!(
+            "transaction too large: at most {limit} conditions, and {limit} operations per branch, may have a prefix (see \
+             --max-txn-ops)"
+        )));
+    }
+    Ok(())
 }
 
 fn translate_condition(condition: json::Condition) -> Result<Compare, ApiError> {

@@ -43,7 +43,10 @@ impl RevisionView<'_> {
     pub fn count_keys(&self, keys: &Keys, after: Option<&[u8]>) -> Result<u64, ReadError> {
         let range = span_after(keys, after);
         // If a transaction has not changed the range yet, the range is still as it was at the revision before.
-        if self.revision().is_none() && !self.earlier.iter().any(|step| step.writes_within(&range)) {
+        if self.revision().is_none()
+            && self.written.is_empty()
+            && !self.earlier.iter().any(|step| step.writes_within(&range))
+        {
             return RevisionView { newest: self.oldest, earlier: &[], ..*self }.count_keys(keys, after);
         }
         let Some((middle, mut count)) = self.count_from_counters(&range)? else {

@@ -8,6 +8,7 @@ mod deleted;
 mod pages;
 mod versions;
 
+use std::collections::BTreeSet;
 use std::collections::VecDeque;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::ops::Range;
@@ -132,7 +133,11 @@ pub struct RevisionView<'a> {
     /// other keys are read at the revision `oldest`.
     newest: u64,
     earlier: &'a [&'a Step],
+    /// More keys that previous steps have written. These steps need not be in `earlier`.
+    written: &'a BTreeSet<Bytes>,
 }
+
+static NO_KEYS: BTreeSet<Bytes> = BTreeSet::new();
 
 /// The revision that changed a key, and the key's new state, which is `None` for a delete.
 pub type Version = (u64, Option<Versioned>);
@@ -248,7 +253,7 @@ impl Reader {
     /// Returns a view of the keys at `revision`, or at the latest revision if that is `None`.
     pub fn view_at_revision(&self, revision: Option<u64>) -> Result<RevisionView<'_>, ReadError> {
         let revision = self.resolve_revision(revision)?;
-        Ok(RevisionView { reader: self, oldest: revision, newest: revision, earlier: &[] })
+        Ok(RevisionView { reader: self, oldest: revision, newest: revision, earlier: &[], written: &NO_KEYS })
     }
 
     /// Returns a view of the keys at `revision`, even if that revision has been compacted. The caller must have taken a
@@ -259,7 +264,7 @@ impl Reader {
         if revision.saturating_add(1) < first_event {
             return Err(Rejection::Compacted { oldest: self.history().oldest_readable_revision() }.into());
         }
-        Ok(RevisionView { reader: self, oldest: revision, newest: revision, earlier: &[] })
+        Ok(RevisionView { reader: self, oldest: revision, newest: revision, earlier: &[], written: &NO_KEYS })
     }
 
     /// Calls `visit` with each item of a backup: the settings, the users, the leases and the keys.
@@ -389,12 +394,21 @@ impl Reader {
         let steps = txn.executed_steps(&outcome.path);
         let mut bytes = 0;
         let mut results = Vec::with_capacity(steps.len());
-        for (at, (step, number)) in steps.iter().zip(&outcome.numbers).enumerate() {
+        // Collect the writes on the way. With thousands of steps, searching them for each key that is read would take seconds.
+        let (mut written, mut range_deletes) = (BTreeSet::new(), Vec::new());
+        let before = outcome.revision.saturating_sub(outcome.changed_any_key(&steps).into());
+        for (step, number) in steps.iter().zip(&outcome.numbers) {
             let Step::Read(query) = step else {
+                match step {
+                    Step::Delete(Keys::One(key)) => written.extend([key.clone()]),
+                    Step::Delete(_) if *number > 0 => range_deletes.push(*step),
+                    _ => written.extend(step.stored_key().cloned()),
+                }
                 results.push(step.write_result(*number));
                 continue;
             };
-            let page = self.view_before_txn_step(&outcome, &steps, at)?.read_page(query)?;
+            let view = self.view_for_txn_step(step, before, outcome.revision, &range_deletes)?;
+            let page = RevisionView { written: &written, ..view }.read_page(query)?;
             bytes += page.size();
             if bytes > MAX_RESULTS {
                 return Err(ReadError::TooLarge(format!(
@@ -415,14 +429,24 @@ impl Reader {
         steps: &'a [&'a Step],
         at: usize,
     ) -> Result<RevisionView<'a>, ReadError> {
+        let before = outcome.revision.saturating_sub(outcome.changed_any_key(steps).into());
+        self.view_for_txn_step(steps[at], before, outcome.revision, &steps[..at])
+    }
+
+    /// Returns the view for a step that follows `earlier`, in a transaction that led from revision `before` to `after`.
+    fn view_for_txn_step<'a>(
+        &'a self,
+        step: &Step,
+        before: u64,
+        after: u64,
+        earlier: &'a [&'a Step],
+    ) -> Result<RevisionView<'a>, ReadError> {
         self.budget.check_txn_scan_limit()?;
-        let (oldest, newest, earlier) = match steps[at] {
+        let (oldest, newest, earlier) = match step {
             Step::Read(PageQuery { revision: Some(revision), .. }) => (*revision, *revision, &[][..]),
             // Read the keys that earlier steps wrote at the transaction's own revision, and all other keys at the
             // revision before. This is correct because a transaction changes each key at most once.
-            _ => {
-                (outcome.revision.saturating_sub(outcome.changed_any_key(steps).into()), outcome.revision, &steps[..at])
-            }
+            _ => (before, after, earlier),
         };
         Ok(RevisionView { newest, earlier, ..self.view_at_guarded_revision(oldest)? })
     }
@@ -471,7 +495,8 @@ impl RevisionView<'_> {
     }
 
     fn revision_of_key(&self, key: &[u8]) -> u64 {
-        if self.earlier.iter().any(|step| step.writes_key(key)) { self.newest } else { self.oldest }
+        let is_written = self.written.contains(key) || self.earlier.iter().any(|step| step.writes_key(key));
+        if is_written { self.newest } else { self.oldest }
     }
 
     /// Like [`Self::scan`], but visits every key that may be in this view: the keys that exist now, and the keys that
