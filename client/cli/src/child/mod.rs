@@ -3,7 +3,7 @@
 //! | what happens | the command | its descendants |
 //! |---|---|---|
 //! | this program gets a signal | gets that signal | get nothing: a server stops or reloads its own workers |
-//! | the command exits after SIGTERM, SIGINT or SIGQUIT, or dies of another such signal | | get SIGTERM, and SIGKILL after the grace period |
+//! | the command exits after SIGTERM, SIGINT or SIGQUIT, or dies of any signal | | get SIGTERM, and SIGKILL after the grace period |
 //! | the command exits otherwise | | keep running |
 //! | the lock is lost, or this program is killed | gets SIGTERM, and soon SIGKILL | get the same |
 //!
@@ -41,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Args)]
 pub(crate) struct GracePeriod {
-    /// After SIGTERM, SIGINT or SIGQUIT, how long the processes that outlive the command may take to stop
+    /// How long the processes that outlive the command may take to stop, after a signal has stopped or killed it
     #[arg(long, value_name = "DURATION", default_value = "30s")]
     grace_period: Span,
 }
@@ -49,7 +49,7 @@ pub(crate) struct GracePeriod {
 /// The times between SIGTERM and SIGKILL.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Grace {
-    /// After a signal has asked this program to stop.
+    /// After a signal has asked this program to stop, or has killed the command.
     pub(crate) orderly: Duration,
     /// After this program was killed.
     pub(crate) if_killed: Duration,
@@ -129,10 +129,9 @@ pub(crate) struct SupervisedCommand {
     pub(crate) child: Child,
     /// The last termination signal that this program received while the command was running.
     pub(crate) signal: Option<Signal>,
-    /// Whether any of those signals has asked this program to stop. SIGHUP does not, because servers reload on it.
+    /// Whether any of those signals has asked this program to stop, or the command has died of a signal. SIGHUP is no such
+    /// request, because servers reload on it.
     is_stopping: bool,
-    /// The last signal of any kind that was meant for the command.
-    forwarded: Option<Signal>,
     grace: Grace,
     /// The signals that mean something only to the command.
     other_signals: TerminationSignals,
@@ -163,7 +162,6 @@ impl SupervisedCommand {
             child,
             signal: None,
             is_stopping: false,
-            forwarded: None,
             grace,
             other_signals,
             spares_daemons: false,
@@ -206,8 +204,9 @@ impl SupervisedCommand {
     }
 
     fn record_exit(&mut self, status: ExitStatus) -> ExitStatus {
-        // A start script that dies of SIGHUP has not chosen to leave its server running.
-        self.is_stopping |= self.forwarded.is_some_and(|signal| status.signal() == Some(signal.as_raw()));
+        // A script that dies of a signal, as under the OOM killer, has not chosen to leave its children running. They
+        // would go on working beside the lock's next holder.
+        self.is_stopping |= status.signal().is_some();
         if self.is_stopping {
             self.guard_descendants();
         } else {
@@ -223,8 +222,7 @@ impl SupervisedCommand {
         !descendants.is_empty()
     }
 
-    fn forward(&mut self, signal: Signal, is_from_process: bool) {
-        self.forwarded = Some(signal);
+    fn forward(&self, signal: Signal, is_from_process: bool) {
         let command = Pid::from_child(&self.child);
         // A terminal sends these signals to its whole foreground group, so the command already has it.
         let may_be_from_terminal = !is_from_process && [Signal::INT, Signal::QUIT, Signal::WINCH].contains(&signal);
@@ -234,7 +232,7 @@ impl SupervisedCommand {
         }
     }
 
-    /// Once the command has exited, stops its descendants if a signal has asked for that. Another signal ends the grace period.
+    /// Once the command has exited, stops its descendants if a signal has ended it. Another signal ends the grace period.
     pub(crate) async fn finish(&mut self, signals: &mut TerminationSignals) {
         if !self.is_stopping {
             return;

@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::process::Process;
 use muster_e2e::{Cluster, binaries, eventually};
@@ -10,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// The script and the server log their signals. The server drains until the file `drained` exists.
 const SCRIPT: &str = r#"cd "$0"
+echo $$ > script
 trap 'echo script HUP >> log' HUP
 trap 'echo script USR1 >> log' USR1
 sh -c 'trap "echo server HUP >> log" HUP; trap "echo server TERM >> log; until [ -e drained ]; do sleep 0.05; done; exit" TERM
@@ -94,4 +96,37 @@ async fn a_server_that_never_stops_does_not_outlive_its_lock() {
         parent.wait_until_server_is_gone().await;
         std::fs::remove_file(parent.dir.join("log")).unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+async fn a_script_that_is_killed_leaves_no_server_behind() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    client.put("job", "").await.unwrap();
+    for command in ["lock job", "register service here", "watch job --initial"] {
+        let mut parent = Parent::start(&cluster, command).await;
+        let script = std::fs::read_to_string(parent.dir.join("script")).unwrap();
+        kill_process(Pid::from_raw(script.trim().parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+        parent.wait_for_log("server TERM").await;
+        assert_eq!(client.holder("job").await.unwrap().is_some(), command == "lock job");
+        std::fs::write(parent.dir.join("drained"), "").unwrap();
+        assert_eq!(parent.process.wait(SOON).await.code(), Some(137));
+        parent.wait_until_server_is_gone().await;
+        assert_eq!(client.holder("job").await.unwrap(), None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_script_that_exits_leaves_its_server_running() {
+    let cluster = Cluster::start(1).await;
+    let dir = cluster.directory("work");
+    std::fs::create_dir(&dir).unwrap();
+    // The server answers only after `muster` has exited.
+    let script = r#"cd "$0"; (until [ -e ask ] || [ ! -d "$0" ]; do sleep 0.05; done; : > answer) >&- 2>&- & exit 137"#;
+    muster(&["-e", &cluster.endpoint(0), "lock", "job", "--", "sh", "-c", script, dir.to_str().unwrap()])
+        .await
+        .exits(137);
+    std::fs::write(dir.join("ask"), "").unwrap();
+    eventually("the server's response", SOON, async || dir.join("answer").exists().then_some(())).await;
 }

@@ -191,8 +191,8 @@ impl Watch {
             std::future::pending().await
         };
         let ended = tokio::select! { ended = running.wait(signals) => ended?, never = feed => never };
+        running.finish(signals).await;
         if let Some(signal) = running.signal {
-            running.finish(signals).await;
             return Err(Failure::from_signal(signal, format!("the command was interrupted\n{resume}")));
         }
         if ended.success() {
