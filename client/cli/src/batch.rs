@@ -2,17 +2,22 @@
 //!
 //! A rejected transaction is split in half and retried, until only the keys that cannot be written remain.
 
-use muster_client::api::txn::{Condition, Operation, Put, TxnResponse};
+use std::num::NonZeroU64;
+
+use muster_client::api::kv::Value;
+use muster_client::api::lease::LeaseId;
+use muster_client::api::txn::{Condition, Operation, Put, Relation, TxnResponse};
 use muster_client::api::{ErrorCode, Key, Outcome};
 use muster_client::{Client, Error};
 
 use crate::failure::{Failure, Status};
 
-/// The maximum number of writes and bytes per batch. They match the transaction limits of a node with default settings.
+/// The maximum number of writes and bytes per batch. Every node accepts that by default, and other writes do not wait long.
 pub(crate) const MAX_WRITES: usize = 128;
 const MAX_BYTES: usize = 1 << 20;
 
 /// A put or a delete of one key.
+#[derive(Clone)]
 pub(crate) struct KeyWrite {
     pub(crate) key: Key,
     pub(crate) condition: Option<Condition>,
@@ -119,6 +124,43 @@ pub(crate) async fn send_as_transaction(
         txn = txn.then(put.clone().map_or_else(|| Operation::delete(key), Operation::Put));
     }
     txn.await
+}
+
+/// Fails if the cluster would refuse `writes` as one transaction, for their size or for a missing permission. It changes no key.
+///
+/// Nodes check both before they look at the conditions, so this sends the transaction with a condition that never holds.
+pub(crate) async fn rehearse_transaction(client: &Client, mut writes: Vec<KeyWrite>) -> Result<(), Error> {
+    let Some(first) = writes.first_mut() else { return Ok(()) };
+    first.condition = Some(Condition::modify_revision(&first.key, 0).is(Relation::Less));
+    // The transaction is logged and archived, and a preview must not put its values there.
+    for value in writes.iter_mut().filter_map(|write| write.put.as_mut()?.value.as_mut()) {
+        *value = Value(vec![0; value.0.len()].into());
+    }
+    send_as_transaction(client, &writes, Vec::new()).await.map(drop)
+}
+
+/// Fails if the user may not run `operation`. It changes no key, because without conditions the `else` branch never runs.
+pub(crate) async fn rehearse_operation(client: &Client, operation: Operation) -> Result<(), Error> {
+    client.txn().otherwise(operation).await.map(drop)
+}
+
+/// Returns whether `lease`, whose only key is `key`, stands for that key's TTL, so that no write may name it. It changes no key.
+///
+/// No read tells that. But a node checks all puts of a transaction in order before it applies any, so this sends such a put,
+/// followed by one with a lease that does not exist, and sees which of them is refused.
+pub(crate) async fn is_ttl_of_key(client: &Client, lease: LeaseId, key: &Key) -> Result<bool, Error> {
+    let put = |key: Key, lease| Operation::Put(Put { lease: Some(lease), ..Put::new(key, "") });
+    let missing = LeaseId(NonZeroU64::MIN | (rand::random::<u64>() >> 1));
+    let neighbor = Key::from([key.as_bytes(), b"\0"].concat());
+    match client.txn().then(put(key.clone(), lease)).then(put(neighbor, missing)).await {
+        Err(Error::Refused { code, .. }) => Ok(code == ErrorCode::Conflict),
+        other => other.map(|_| false),
+    }
+}
+
+/// Says that a failure is that of a rehearsal.
+pub(crate) fn rehearsal_failure(failure: Failure) -> Failure {
+    failure.with_context("the real run would fail")
 }
 
 /// Returns whether a transaction was refused for its size or its cost.

@@ -3,6 +3,7 @@
 //! Each command has its own module under `commands`. This file parses the arguments, dispatches to the command, and
 //! reports a failure on standard error and in the exit status.
 
+mod all_keys;
 mod batch;
 mod child;
 mod commands;

@@ -1,7 +1,7 @@
 # Runs a command between the read and the write of an apply, which blocks on its long diff meanwhile.
 race() {
     printf "%0300000d" $((++round)) >one/long
-    muster apply one app/ --prune | { read -r _; "$@" >&2; cat >/dev/null; }
+    muster apply one app/ --prune --diff | { read -r _; "$@" >&2; cat >/dev/null; }
     return "${PIPESTATUS[0]}"
 }
 round=0
@@ -22,11 +22,32 @@ fails 0 'left out the file of "app/instance"' race muster del app/instance
 fails 0 'left out the file of "app/instance"' race muster put app/instance 1 --ttl 1h
 test "$(muster get app/instance)" = 1
 
-# A full transaction still guards the prefix.
-for name in {1..127}; do : >one/$name; done
+# The node takes 16 operations. A full transaction still guards the prefix.
+for name in {1..15}; do : >one/$name; done
 fails 4 'nothing was changed' race muster put app/b 2
 muster put app/b <one/b
 race true
 
-# With more files than conditions, only the check after the transaction finds a delete.
-fails 1 'does not match the directory' race muster del app/b
+# With more files than conditions, a change of the last file is a conflict too, and so are a delete and a new file.
+for change in 'echo 2 >two/z' 'rm two/z' 'echo 1 >two/zz'; do
+    echo 1 >one/z; race true
+    rm -r two; cp -r one two; eval "$change"
+    fails 4 'nothing was changed' race muster apply two app/ --prune
+    muster apply two app/ --prune --check
+done
+
+# A full transaction has room under the lock, and the undo and other readers do not see that key.
+before=$(muster put other 1 -o plain)
+for name in {1..14}; do echo new >one/$name; done
+race true
+muster history app/.muster-apply/ -o plain | grep -q put
+fails 3 'not found' muster get app/.muster-apply/
+change=$(muster history app/1 -o plain | head -n 1 | cut -f 1)
+muster revert app/ --to $((change - 1)) --yes
+test -z "$(muster revert app/ --to $before --dry-run | grep '^  ')"
+
+# The lock of an apply that was killed blocks nobody.
+muster put app/.muster-apply/ '' --ttl 1h
+test -z "$(muster env app/ --all X_ -- env | grep X__MUSTER)"
+muster apply one app/ --prune
+fails 3 'not found' muster get app/.muster-apply/

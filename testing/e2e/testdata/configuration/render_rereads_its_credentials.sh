@@ -9,6 +9,9 @@ log_in() {
 }
 eventually root put app/a 1
 echo hunter2 | root user add app --write app/ --read app/
+mkdir tls; echo mine >tls/key.pem
+fails 1 'not part of a profile' root user profile app tls
+has tls/key.pem mine
 log_in
 muster --profile profile render app/ one --watch --refusal-timeout 10s >log 2>&1 &
 render=$!

@@ -16,12 +16,14 @@ test "$(for key in a b old; do muster history app/$key -o plain | head -n 1 | cu
 
 change 3
 muster put app/new edited
+fails 4 'nothing was changed' $undo --dry-run
 fails 4 'nothing was changed' $undo --yes
 keys a b new
 
 # Deleting these keys fits into a transaction, but bringing them back does not.
 muster put app/c <repo/a; muster put app/d <repo/a
 change 4
+fails 1 'one transaction' $undo --dry-run
 fails 1 'one transaction' $undo --yes
 keys a b new
 
@@ -29,3 +31,8 @@ keys a b new
 undo=$(muster apply -o plain -- repo -app/ | sed -n 's/.*to undo it: //p')
 eval "${undo/revert/revert --yes}"
 test -z "$(muster list -o plain -- -app/)"
+
+# A prefix that is a key too.
+muster put web/ ''
+undo=$(muster apply repo web/ | sed -n 's/.*to undo it: //p')
+$undo --yes

@@ -9,23 +9,27 @@ use std::time::Duration;
 
 use muster_e2e::cli::{muster, slow_system};
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Cluster, Process, binaries, eventually};
+use muster_e2e::{Cluster, Plan, Process, binaries, eventually};
 
 use crate::disks::healing::run;
 
-/// Defines a test for each of these scripts in `testdata/configuration`.
+/// Defines a test for each of these scripts in `testdata/configuration`, optionally with a flag for its node.
 macro_rules! scenarios {
-    ($($(#[$attribute:meta])* $name:ident,)*) => {$(
+    ($($(#[$attribute:meta])* $name:ident $(with $flags:expr)?,)*) => {$(
         #[tokio::test(flavor = "multi_thread")]
         $(#[$attribute])*
         async fn $name() {
-            run_scenario(stringify!($name)).await;
+            run_scenario(stringify!($name), &[$($flags)?]).await;
         }
     )*};
 }
 
 scenarios! {
-    concurrent_applies_leave_no_mix,
+    concurrent_applies_leave_no_mix with "--max-txn-ops=16",
+    #[ignore = "keeps several processes busy"]
+    many_applies_at_once_leave_no_mix with "--max-txn-ops=16",
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs the `script` of Linux")]
+    apply_prints_values_only_on_request,
     #[ignore = "keeps several processes busy"]
     keys_with_a_lease_fail_no_apply,
     #[ignore = "writes several megabytes"]
@@ -46,8 +50,8 @@ scenarios! {
     render_rereads_its_credentials,
 }
 
-async fn run_scenario(name: &str) {
-    let cluster = Cluster::start_empty().await;
+async fn run_scenario(name: &str, flags: &[&str]) {
+    let cluster = Plan::new(1).args(flags).start().await;
     let scripts = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/configuration");
     let programs = binaries::program("muster").parent().unwrap().canonicalize().unwrap();
     let (work, endpoint) = (cluster.directory("work"), cluster.endpoint(0));
@@ -100,12 +104,20 @@ async fn apply_writes_only_what_differs_and_refuses_what_is_unsafe() {
         fs::remove_file(repo.join("link")).unwrap();
     }
     write_files(&repo, &[("large/1", &"x".repeat(1_000_000)), ("large/2", &"x".repeat(1_000_000))]);
-    let refusal = apply(" -o plain").await.exits(1).err;
-    assert!(refusal.contains("one transaction") && refusal.contains("--max-value-size"), "{refusal}");
+    for flags in ["", " --check"] {
+        let refusal = apply(flags).await.exits(1).err;
+        assert!(refusal.contains("one transaction") && refusal.contains("--max-value-size"), "{refusal}");
+    }
     fs::remove_dir_all(repo.join("large")).unwrap();
-    (0..129).for_each(|number| write_files(&repo, &[(&number.to_string(), "")]));
-    assert!(apply("").await.exits(1).err.contains("--max-txn-ops"));
+    (0..=4_096).for_each(|number| fs::write(repo.join(number.to_string()), "").unwrap());
+    for flags in ["", " --check"] {
+        assert!(apply(flags).await.exits(1).err.contains("--max-txn-ops"));
+    }
+    fs::remove_file(repo.join("0")).unwrap();
+    apply(" --check").await.exits(4);
     assert_eq!(revision().await, before + 1);
+    apply("").await.exits(0);
+    apply(" --check").await.exits(0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,6 +5,7 @@ mod cache;
 mod cli;
 mod configuration;
 mod coordination;
+mod guesses;
 mod limits;
 mod own_writes;
 mod parents;

@@ -37,7 +37,7 @@ async fn a_time_finds_the_state_before_it() {
     client.admin().compact(deleted).await.unwrap();
     for (time, why) in [(&*time, "before the history"), ("2999-01-01T00:00Z", "future"), ("09:30", "ambiguous")] {
         assert!(read("/kv/a", time).expect(400).await.error().message.contains(why), "{time}");
-        let refused = muster(&["-e", &cluster.endpoint(0), "revert", "", "--yes", "--to", time]).await;
+        let refused = muster(&["-e", &cluster.endpoint(0), "revert", "", "--all", "--yes", "--to", time]).await;
         assert!(refused.status != Some(0) && refused.err.contains(why), "{refused:?}");
     }
     assert_eq!(client.revision_at(None).await, Ok(deleted));
@@ -248,7 +248,7 @@ async fn no_key_is_skipped_or_overwritten_silently() {
     client.put("p/new", "").await.unwrap();
     let history = run(&["history", "--prefix", "p/", "--limit", "3"]).await.exits(0).out;
     assert!(history.lines().nth(1).unwrap().contains("p/new") && history.lines().count() == 4, "{history}");
-    let preview = run(&["revert", "p/", "--to", &target, "--dry-run"]).await.out;
+    let preview = run(&["revert", "p/", "--to", &target, "--dry-run"]).await.exits(4).out;
     assert!(preview.contains(":\n  delete p/new\n  change p/29\n") && preview.contains(&like_a_lock), "{preview}");
 
     let reverted = run(&["revert", "p/", "--to", &target, "--only-missing", "--yes"]).await.exits(4).out;

@@ -17,6 +17,8 @@ struct PrefixContents {
     revision: u64,
     /// The keys, by their names without the prefix.
     entries: BTreeMap<Vec<u8>, Entry>,
+    /// Whether the prefix has the lock of an apply. That key is not among the entries.
+    is_locked: bool,
 }
 
 impl PrefixContents {
@@ -26,7 +28,10 @@ impl PrefixContents {
             let name = entry.key.as_bytes().strip_prefix(prefix.as_bytes())?.to_vec();
             Some((name, entry))
         };
-        Self { revision, entries: entries.into_iter().filter_map(with_name).collect() }
+        let mut entries: BTreeMap<_, _> = entries.into_iter().filter_map(with_name).collect();
+        let is_locked = entries.contains_key(apply::lock::NAME);
+        entries.retain(|_, entry| !apply::lock::is_lock_key(&entry.key));
+        Self { revision, entries, is_locked }
     }
 
     /// Reads the latest revision.

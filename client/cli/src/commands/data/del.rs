@@ -6,6 +6,7 @@ use clap::Args;
 use futures_util::TryStreamExt;
 use muster_client::api::Key;
 use muster_client::api::kv::MAX_PAGE;
+use muster_client::api::txn::Operation;
 use muster_client::{Client, Consistency, Error};
 use uuid::Uuid;
 
@@ -13,6 +14,7 @@ use super::list::WILDCARD_HINT;
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
+use crate::{all_keys, batch};
 
 /// The default timeout for deleting a prefix, which takes a few seconds per million keys.
 const PREFIX_TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,7 +46,7 @@ pub(crate) struct Del {
     #[arg(long)]
     all: bool,
 
-    /// Only list the keys that --prefix would delete
+    /// Only list the keys that --prefix would delete, and fail if the delete would be refused
     #[arg(long, conflicts_with = "key")]
     dry_run: bool,
 }
@@ -80,29 +82,21 @@ async fn delete_prefix(
     dry_run: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    let usage = |message: &str| Err(Failure::new(Status::Usage, message));
     let Some(prefix) = prefix else {
-        return usage(
+        return Err(Failure::new(
+            Status::Usage,
             "--all needs an empty prefix; nothing was deleted\n\
              To delete every key, write `muster del --prefix '' --all`.",
-        );
+        ));
     };
+    all_keys::check_confirmed(prefix.as_bytes().is_empty(), all, "delete")?;
     let (client, is_pattern) = (connect.build_client()?, prefix.as_bytes().contains(&b'*'));
-    let delete = match (prefix.as_bytes().is_empty(), all) {
-        (true, false) => {
-            return usage("an empty prefix matches every key; nothing was deleted\nAdd --all to delete every key.");
-        }
-        // Reject `--all` with a non-empty prefix. Otherwise a script with `--prefix "$P" --all` would work until `P` is
-        // unset, and then delete everything.
-        (false, true) => {
-            return usage(
-                "--all cannot be combined with a non-empty prefix; nothing was deleted\nLeave out one of them.",
-            );
-        }
-        _ if dry_run => return print_keys_to_delete(&client, prefix, format).await,
-        (true, true) => client.delete_all(),
-        (false, false) => client.delete_prefix(prefix),
-    };
+    if dry_run {
+        print_keys_to_delete(&client, prefix.clone(), format).await?;
+        let rehearsal = batch::rehearse_operation(&client, Operation::DeletePrefix { prefix, all }).await;
+        return rehearsal.map_err(|error| batch::rehearsal_failure(error.into()));
+    }
+    let delete = if all { client.delete_all() } else { client.delete_prefix(prefix) };
     // Report a wrong endpoint after the usual timeout, not after the long one.
     if let Err(error @ Error::NoResponse { .. }) = client.admin().members().await {
         return Err(error.into());

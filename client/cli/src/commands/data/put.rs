@@ -26,13 +26,14 @@ use crate::output::{self, Format};
   muster put config/mode green --if-revision 41
   muster put owner me --if-absent
   muster put sessions/41 alice --ttl 30m
-  muster put options -- --verbose         a value that begins with a hyphen")]
+  muster put options -- --verbose         a value that begins with a hyphen
+  muster put separator -- -               the value -, and not standard input")]
 pub(crate) struct Put {
     /// 1 to 1,024 bytes. Slashes have no special meaning
     #[arg(value_parser = crate::key_parser())]
     key: Key,
 
-    /// The value. If it is absent or `-`, the value is read from standard input
+    /// The value. If it is absent, or `-` without `--` before it, the value is read from standard input
     // Hyphens are not accepted in general: a misspelt condition would become the value of an unconditional write.
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
@@ -106,10 +107,13 @@ impl Put {
     }
 }
 
-/// Returns the value from the command line, or reads it from standard input if `given` is `None` or `-`.
+/// Returns the value from the command line, or reads it from standard input if `given` is `None` or `-`. After `--`,
+/// that is a value too, so that `put -- "$KEY" "$VALUE"` works for every value.
 pub(crate) fn read_value_from_arg_or_stdin(given: Option<OsString>, command: &str) -> Result<Vec<u8>, Failure> {
+    // clap does not tell where `--` was. The value is the last positional argument, so it follows `--` if anything does.
+    let is_literal = std::env::args_os().skip_while(|arg| arg != "--").nth(1).is_some();
     match given {
-        Some(text) if text != "-" => Ok(text.into_vec()),
+        Some(text) if text != "-" || is_literal => Ok(text.into_vec()),
         _ => read_value_from_stdin(command),
     }
 }

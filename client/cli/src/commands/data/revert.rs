@@ -9,41 +9,57 @@ use std::io::{self, IsTerminal};
 use std::str::FromStr;
 use std::time::Instant;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use muster_client::api::kv::{MAX_PAGE, RETENTION_PAUSE, Value};
 use muster_client::api::lease::{LeaseId, lock_of};
 use muster_client::api::time::{Time, TimeError};
-use muster_client::api::txn::{Condition, Put};
+use muster_client::api::txn::{Condition, Operation, Put};
 use muster_client::api::{ErrorCode, Key};
 use muster_client::{Client, Entry, Error, List};
 use muster_common::progress::Progress;
 use serde_json::json;
 use uuid::Uuid;
 
+use crate::all_keys;
 use crate::batch::{self, Batch, KeyWrite, SkipReason};
 use crate::commands::backups::export::MAX_CONCURRENT;
+use crate::commands::configuration::apply;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
 /// How many keys the preview lists before it asks for confirmation.
 const SHOWN_KEYS: usize = 20;
 
-/// Revert the keys with a prefix to an earlier state
+/// Revert a key, or the keys with a prefix, to an earlier state
 ///
 /// Shows a preview, asks for confirmation, and writes the old state as new revisions. It skips a key that has changed
 /// since the preview, whose lease has ended, or that belongs to a lock. If it skips any keys, it lists them and exits
 /// with 4. With --change, it reverts all keys of that revision or none.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("keys").required(true))]
 #[command(after_help = "Examples:
   muster revert config/ --to 10m
+  muster revert --key config/mode --to 10m
   muster revert config/ --to 2026-12-29T09:30:00Z --dry-run
   muster revert config/ --to 4711 --only-missing --yes
   muster revert config/ --change 4712")]
 pub(crate) struct Revert {
-    /// Revert the keys of /kv that start with this prefix, except for locks
-    #[arg(value_parser = crate::key_parser())]
-    prefix: Key,
+    /// A key of /kv, or a prefix. If it is both a key and the beginning of other keys, use --key or --prefix
+    #[arg(value_name = "KEY_OR_PREFIX", value_parser = crate::key_parser(), group = "keys")]
+    key_or_prefix: Option<Key>,
+
+    /// Revert only this key
+    #[arg(long, value_parser = crate::key_parser(), group = "keys")]
+    key: Option<Key>,
+
+    /// Revert the keys that start with this prefix, except for locks
+    #[arg(long, value_parser = crate::key_parser(), group = "keys")]
+    prefix: Option<Key>,
+
+    /// Confirm that you want to revert every key. Required with an empty prefix
+    #[arg(long)]
+    all: bool,
 
     /// An age such as 10m, a time such as 2026-12-29T09:30:00Z, or a revision
     #[arg(long, value_name = "WHEN", required_unless_present = "change")]
@@ -66,9 +82,36 @@ pub(crate) struct Revert {
     #[arg(long, short)]
     yes: bool,
 
-    /// List all planned changes without applying them
+    /// List all planned changes without applying them, and fail if the revert would be refused or skip keys
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
+}
+
+/// The keys to revert.
+enum Selection {
+    Key(Key),
+    Prefix(Key),
+}
+
+impl Selection {
+    /// Keeps the old revisions from being compacted. One key is read at once, and its user may lack the permission for a prefix.
+    async fn pause_retention(&self, client: &Client) -> Result<(), Error> {
+        match self {
+            Self::Key(_) => Ok(()),
+            Self::Prefix(prefix) => client.admin().pause_retention(prefix).await,
+        }
+    }
+
+    /// Fails if the user may not write these keys.
+    async fn check_permission(&self, client: &Client) -> Result<(), Error> {
+        let delete = match self {
+            Self::Key(key) => Operation::delete(key),
+            Self::Prefix(prefix) => {
+                Operation::DeletePrefix { prefix: prefix.clone(), all: prefix.as_bytes().is_empty() }
+            }
+        };
+        batch::rehearse_operation(client, delete).await
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -87,6 +130,7 @@ impl FromStr for RevertTarget {
 
 impl Revert {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let selection = self.selection()?;
         // Resolve both revisions up front, so that the preview and the writes see the same differences.
         let target = match self.to {
             Some(RevertTarget::Revision(revision)) => revision,
@@ -98,27 +142,30 @@ impl Revert {
             let message = format!("this is not cluster {expected}, or it has been restored since; nothing was changed");
             return Err(Failure::new(Status::Failed, message));
         }
-        if let Some(change) = self.change {
-            let differences = Differences::new(client, &self.prefix, target, change, false).await?;
+        let differences =
+            Differences::new(client, &selection, target, self.change.unwrap_or(current), self.only_missing).await?;
+        self.check_unambiguous(client, differences.clone(), target).await?;
+        if self.change.is_some() {
             return self.undo_change(client, differences, format).await;
         }
-        let differences = Differences::new(client, &self.prefix, target, current, self.only_missing).await?;
         if differences.old.next.is_none() && differences.current.next.is_none() {
             output::print_to_stderr(
-                "No keys with this prefix found in /kv, now or at the target revision. For ring keys, use a backup.",
+                "No such keys found in /kv, now or at the target revision. For ring keys, use a backup.",
             );
         }
 
         // Keep the target revision from being compacted while the user reads the preview.
         if !self.dry_run {
-            client.admin().pause_retention(&self.prefix).await?;
+            selection.pause_retention(client).await?;
         }
         let heading = format!("from revision {current} back to revision {target}:");
         print_line_or_json(format, &heading, json!({ "from": current, "to": target }))?;
         let preview = self.print_preview(client, differences.clone(), format).await?;
         let (total, skip, leased) = (preview.total(), preview.count_of(Action::Skip), preview.leased);
         if self.dry_run {
-            return Ok(());
+            selection.check_permission(client).await.map_err(|error| batch::rehearsal_failure(error.into()))?;
+            let skipped = format!("{} would be skipped", output::format_count(skip, "key", "keys"));
+            return if skip == 0 { Ok(()) } else { Err(Failure::new(Status::ConditionNotMet, skipped)) };
         }
         // If every key has to be skipped, there is nothing to write, so stop here. But continue if the preview was too
         // short to list all skipped keys, because `write_reverted_keys` prints each of them.
@@ -130,7 +177,7 @@ impl Revert {
         }
 
         // Each write is conditional on the key being unchanged since the preview.
-        let skipped = self.write_reverted_keys(client, differences, total, format).await;
+        let skipped = write_reverted_keys(client, &selection, differences, total, format).await;
         let skipped = skipped.map_err(|failure| {
             failure.with_context(&format!("the revert is incomplete: repeat it with --to {target}"))
         })?;
@@ -144,30 +191,72 @@ impl Revert {
         fail_if_skipped(skipped)
     }
 
+    fn selection(&self) -> Result<Selection, Failure> {
+        let prefix = self.prefix.as_ref().or(self.key_or_prefix.as_ref());
+        all_keys::check_confirmed(prefix.is_some_and(|prefix| prefix.as_bytes().is_empty()), self.all, "revert")?;
+        Ok(match prefix {
+            Some(prefix) => Selection::Prefix(prefix.clone()),
+            None => Selection::Key(self.key.clone().unwrap_or_default()),
+        })
+    }
+
+    /// Fails if the bare argument is both a key and the beginning of other keys. Whoever means `dark` must not lose `dark-mode`.
+    async fn check_unambiguous(&self, client: &Client, mut listings: Differences, target: u64) -> Result<(), Failure> {
+        let Some(key) = self.key_or_prefix.as_ref().filter(|key| !key.as_bytes().is_empty()) else { return Ok(()) };
+        // A key sorts before all others that begin with it.
+        let (old, current) = (listings.old.next_if_key(key).await?, listings.current.next_if_key(key).await?);
+        let Some(other) = listings.old.next.or(listings.current.next) else { return Ok(()) };
+        let mut is_key = old.is_some() || current.is_some();
+        if !is_key && self.to.is_some() {
+            // Someone who wants a deleted key back may choose a time before its creation.
+            is_key = match client.history(key, None).await {
+                Ok(history) => history.events.first().is_some_and(|event| event.revision() > target),
+                Err(error) if matches!(error, Error::Invalid(_)) || error.code() == Some(ErrorCode::NotFound) => false,
+                Err(error) => return Err(error.into()),
+            };
+        }
+        if !is_key {
+            return Ok(());
+        }
+        let message = format!(
+            "{key:?} is both a key and the beginning of other keys, such as {:?}; nothing was changed\n\
+             Put --key before it to revert only that key, or --prefix to revert all of them.",
+            other.key
+        );
+        Err(Failure::new(Status::Usage, message))
+    }
+
     /// Reverts the differences that one revision has made, in one transaction.
     async fn undo_change(&self, client: &Client, mut differences: Differences, format: Format) -> Result<(), Failure> {
         let refuse = |status, why| Err(Failure::new(status, format!("{why}; nothing was changed")));
         let preview = self.print_preview(client, differences.clone(), format).await?;
         if preview.total() == 0 {
-            return refuse(Status::NotFound, "that revision changed no key with this prefix");
+            return refuse(Status::NotFound, "that revision changed none of these keys");
         }
         if preview.count_of(Action::Skip) > 0 {
             return refuse(Status::ConditionNotMet, "some keys of that revision cannot be reverted");
-        }
-        if self.dry_run {
-            return Ok(());
         }
         let mut writes = Vec::new();
         while let Some(difference) = differences.next().await? {
             writes.push(difference.into_write());
         }
+        let written_again = "one of these keys has been written again since that revision";
         if !self.yes {
+            // Find out now what the transaction would refuse, and not after the confirmation.
+            batch::rehearse_transaction(client, writes.clone()).await.map_err(batch::transaction_failure)?;
+            let conditions = writes.iter().filter_map(|write| write.condition.clone()).collect();
+            if !batch::send_as_transaction(client, &[], conditions).await?.succeeded {
+                return refuse(Status::ConditionNotMet, written_again);
+            }
+            if self.dry_run {
+                return Ok(());
+            }
             ask_for_confirmation()?;
         }
         let response =
             batch::send_as_transaction(client, &writes, Vec::new()).await.map_err(batch::transaction_failure)?;
         if !response.succeeded {
-            return refuse(Status::ConditionNotMet, "one of these keys has been written again since that revision");
+            return refuse(Status::ConditionNotMet, written_again);
         }
         let (reverted, revision) = (writes.len(), response.revision);
         let done =
@@ -225,46 +314,46 @@ impl Revert {
         print_line_or_json(format, &line, counts)?;
         Ok(preview)
     }
+}
 
-    /// Writes the old state in batches, and returns the number of keys that were skipped.
-    async fn write_reverted_keys(
-        &self,
-        client: &Client,
-        mut differences: Differences,
-        total: usize,
-        format: Format,
-    ) -> Result<usize, Failure> {
-        let mut progress = Progress::for_keys("reverting", Some(total as u64));
-        let mut next_pause = Instant::now();
-        let mut batch = Batch::default();
-        let mut skipped = 0;
-        loop {
-            if Instant::now() >= next_pause {
-                client.admin().pause_retention(&self.prefix).await?;
-                next_pause = Instant::now() + RETENTION_PAUSE / 10;
+/// Writes the old state in batches, and returns the number of keys that were skipped.
+async fn write_reverted_keys(
+    client: &Client,
+    selection: &Selection,
+    mut differences: Differences,
+    total: usize,
+    format: Format,
+) -> Result<usize, Failure> {
+    let mut progress = Progress::for_keys("reverting", Some(total as u64));
+    let mut next_pause = Instant::now();
+    let mut batch = Batch::default();
+    let mut skipped = 0;
+    loop {
+        if Instant::now() >= next_pause {
+            selection.pause_retention(client).await?;
+            next_pause = Instant::now() + RETENTION_PAUSE / 10;
+        }
+        let mut left_alone = Vec::new();
+        while !batch.is_full()
+            && let Some(difference) = differences.next().await?
+        {
+            if difference.is_lock() {
+                left_alone.push((difference.key, SkipReason::Lock))
+            } else {
+                batch.push(difference.into_write())
             }
-            let mut left_alone = Vec::new();
-            while !batch.is_full()
-                && let Some(difference) = differences.next().await?
-            {
-                if difference.is_lock() {
-                    left_alone.push((difference.key, SkipReason::Lock))
-                } else {
-                    batch.push(difference.into_write())
-                }
-                progress.advance(1);
-            }
-            let is_last = !batch.is_full();
-            left_alone.extend(batch.send(client).await?);
-            for (key, why) in left_alone {
-                progress.erase_line();
-                let line = format!("skipped {}: {}", output::escape_bytes(key.as_bytes()), why.reason());
-                print_line_or_json(format, &line, json!({ "key": key, "reason": why.reason() }))?;
-                skipped += 1;
-            }
-            if is_last {
-                return Ok(skipped);
-            }
+            progress.advance(1);
+        }
+        let is_last = !batch.is_full();
+        left_alone.extend(batch.send(client).await?);
+        for (key, why) in left_alone {
+            progress.erase_line();
+            let line = format!("skipped {}: {}", output::escape_bytes(key.as_bytes()), why.reason());
+            print_line_or_json(format, &line, json!({ "key": key, "reason": why.reason() }))?;
+            skipped += 1;
+        }
+        if is_last {
+            return Ok(skipped);
         }
     }
 }
@@ -429,7 +518,10 @@ async fn find_unusable_leases(
     leases: BTreeSet<LeaseId>,
 ) -> Result<BTreeMap<LeaseId, SkipReason>, Error> {
     let if_unusable = async |lease| match client.lease_info(lease, None).await {
-        Ok(Some(_)) => Ok(None),
+        Ok(Some(info)) => match &info.keys[..] {
+            [key] => Ok(batch::is_ttl_of_key(client, lease, key).await?.then_some((lease, SkipReason::Ttl))),
+            _ => Ok(None),
+        },
         Ok(None) => Ok(Some((lease, SkipReason::LeaseEnded))),
         Err(Error::Refused { code: ErrorCode::Forbidden, .. }) => Ok(Some((lease, SkipReason::LeaseForbidden))),
         Err(error) => Err(error),
@@ -476,10 +568,21 @@ struct Differences {
 }
 
 impl Differences {
-    async fn new(client: &Client, prefix: &Key, target: u64, current: u64, only_missing: bool) -> Result<Self, Error> {
-        let list = async |revision| {
-            let mut rest = client.list(prefix).revision(revision).page_size(MAX_PAGE).await?;
-            rest.try_next().await.map(|next| PeekableListing { next, rest })
+    async fn new(
+        client: &Client,
+        selection: &Selection,
+        target: u64,
+        current: u64,
+        only_missing: bool,
+    ) -> Result<Self, Error> {
+        let list = async |revision| match selection {
+            Selection::Key(key) => {
+                client.get(key).revision(revision).await.map(|next| PeekableListing { next, rest: None })
+            }
+            Selection::Prefix(prefix) => {
+                let mut rest = client.list(prefix).revision(revision).page_size(MAX_PAGE).await?;
+                rest.try_next().await.map(|next| PeekableListing { next, rest: Some(rest) })
+            }
         };
         Ok(Self { old: list(target).await?, current: list(current).await?, only_missing })
     }
@@ -489,7 +592,8 @@ impl Differences {
         while let Some(key) = self.old.next.iter().chain(&self.current.next).map(|entry| entry.key.clone()).min() {
             let old = self.old.next_if_key(&key).await?;
             let current = self.current.next_if_key(&key).await?;
-            if old.as_ref().map(content) != current.as_ref().map(content) && (current.is_none() || !self.only_missing) {
+            let differs = old.as_ref().map(content) != current.as_ref().map(content);
+            if differs && (current.is_none() || !self.only_missing) && !apply::lock::is_lock_key(&key) {
                 return Ok(Some(Difference { key, old, current }));
             }
         }
@@ -500,15 +604,17 @@ impl Differences {
 #[derive(Clone)]
 struct PeekableListing {
     next: Option<Entry>,
-    rest: List,
+    rest: Option<List>,
 }
 
 impl PeekableListing {
     /// Consumes and returns the next entry if its key is `key`.
     async fn next_if_key(&mut self, key: &Key) -> Result<Option<Entry>, Error> {
         let taken = self.next.take_if(|next| next.key == *key);
-        if taken.is_some() {
-            self.next = self.rest.try_next().await?;
+        if taken.is_some()
+            && let Some(rest) = &mut self.rest
+        {
+            self.next = rest.try_next().await?;
         }
         Ok(taken)
     }

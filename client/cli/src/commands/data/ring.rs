@@ -86,7 +86,7 @@ struct Put {
     /// 1 to 1,024 bytes of UTF-8. Slashes have no special meaning
     key: String,
 
-    /// The value. If it is absent or `-`, the value is read from standard input
+    /// The value. If it is absent, or `-` without `--` before it, the value is read from standard input
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
 

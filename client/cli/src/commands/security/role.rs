@@ -2,10 +2,11 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use muster_client::Client;
-use muster_client::api::Key;
 use muster_client::api::users::{Access, Change, KeyspaceKind, Permission, Scope};
+use muster_client::api::{ErrorCode, Key};
 
-use crate::commands::security::user::apply_auth_change;
+use crate::all_keys;
+use crate::commands::security::user::{apply_auth_change, print_confirmation};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -19,6 +20,7 @@ use crate::output::{self, Format};
   muster role allow web read --prefix config/
   muster role allow web readwrite --prefix sessions/ --ring
   muster role allow web readwrite --prefix _locks/deploy/        for `muster lock deploy`
+  muster role allow audit read --prefix '' --all                 every key
   muster user grant alice web")]
 pub(crate) struct Role {
     #[command(subcommand)]
@@ -43,12 +45,21 @@ enum RoleCommand {
         access: AccessArg,
         #[command(flatten)]
         keys: KeyScopeArgs,
+        /// Grant the keys of the ring, instead of those of /kv
+        #[arg(long)]
+        ring: bool,
     },
-    /// Revoke a role's permission for exactly these keys
+    /// Revoke a role's permission for exactly these keys, in both keyspaces
     Disallow {
         name: String,
         #[command(flatten)]
         keys: KeyScopeArgs,
+        /// Revoke it only in /kv
+        #[arg(long, conflicts_with = "ring")]
+        kv: bool,
+        /// Revoke it only in the ring
+        #[arg(long)]
+        ring: bool,
     },
 }
 
@@ -66,7 +77,7 @@ struct KeyScopeArgs {
     #[arg(conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<Key>,
 
-    /// The keys with this prefix. An empty prefix matches all keys
+    /// The keys with this prefix
     #[arg(long, value_parser = crate::key_parser(), conflicts_with_all = ["start", "end"])]
     prefix: Option<Key>,
 
@@ -78,9 +89,9 @@ struct KeyScopeArgs {
     #[arg(long, value_name = "KEY", value_parser = crate::key_parser(), requires = "start")]
     end: Option<Key>,
 
-    /// Keys of the ring, not of the log keyspace
+    /// Confirm an empty --prefix or --start, which matches every key
     #[arg(long)]
-    ring: bool,
+    all: bool,
 }
 
 impl Role {
@@ -89,22 +100,19 @@ impl Role {
             RoleCommand::List => return print_roles(client, format).await,
             RoleCommand::Add { name } => (format!("added the role {name}"), Change::AddRole { role: name }),
             RoleCommand::Del { name } => (format!("deleted the role {name}"), Change::DeleteRole { role: name }),
-            RoleCommand::Allow { name, access, keys } => {
-                let (keys, keyspace) = keys.into_scope();
+            RoleCommand::Allow { name, access, keys, ring } => {
+                all_keys::check_confirmed(keys.is_empty(), keys.all, "grant")?;
+                let keyspace = if ring { KeyspaceKind::Ring } else { KeyspaceKind::Kv };
                 let access = match access {
                     AccessArg::Read => Access::Read,
                     AccessArg::Write => Access::Write,
                     AccessArg::Readwrite => Access::ReadWrite,
                 };
-                let permission = Permission { access, keys, keyspace };
-                (format!("the role {name} may {permission}"), Change::Allow { role: name, permission })
+                return allow(client, name, Permission { access, keys: keys.into_scope(), keyspace }, format).await;
             }
-            RoleCommand::Disallow { name, keys } => {
-                let (keys, keyspace) = keys.into_scope();
-                (
-                    format!("the role {name} has lost its permission for {keys}"),
-                    Change::Disallow { role: name, keys, keyspace },
-                )
+            RoleCommand::Disallow { name, keys, kv, ring } => {
+                let keyspaces = [(!ring).then_some(KeyspaceKind::Kv), (!kv).then_some(KeyspaceKind::Ring)];
+                return disallow(client, name, keys.into_scope(), keyspaces.into_iter().flatten(), format).await;
             }
         };
         apply_auth_change(client, &change, &done, format).await
@@ -112,15 +120,57 @@ impl Role {
 }
 
 impl KeyScopeArgs {
-    fn into_scope(self) -> (Scope, KeyspaceKind) {
-        let scope = match (self.key, self.prefix) {
+    fn is_empty(&self) -> bool {
+        self.prefix.iter().chain(&self.start).any(|key| key.as_bytes().is_empty())
+    }
+
+    fn into_scope(self) -> Scope {
+        match (self.key, self.prefix) {
             (Some(key), _) => Scope::Key(key),
             (None, Some(prefix)) => Scope::Prefix(prefix),
             (None, None) => Scope::Range { start: self.start.unwrap_or_default(), end: self.end },
-        };
-        let space = if self.ring { KeyspaceKind::Ring } else { KeyspaceKind::Kv };
-        (scope, space)
+        }
     }
+}
+
+async fn allow(client: &Client, role: String, permission: Permission, format: Format) -> Result<(), Failure> {
+    // `user add --write` grants both keyspaces, so replacing that permission with `read` narrows only one of them.
+    let before = client.admin().users().await?.roles.remove(&role).unwrap_or_default();
+    let mut done = format!("the role {role} may {permission}");
+    for other in before.iter().filter(|it| it.keys == permission.keys && it.keyspace != permission.keyspace) {
+        if ![other.access, Access::ReadWrite].contains(&permission.access) {
+            done += &format!("\nit may still {other}");
+        }
+    }
+    apply_auth_change(client, &Change::Allow { role, permission }, &done, format).await
+}
+
+/// Revokes the permission in each of `keyspaces`. Fails if the role has it in none of them.
+async fn disallow(
+    client: &Client,
+    role: String,
+    keys: Scope,
+    keyspaces: impl Iterator<Item = KeyspaceKind>,
+    format: Format,
+) -> Result<(), Failure> {
+    let (mut revoked, mut missing) = (Vec::new(), None);
+    for keyspace in keyspaces {
+        let name = if keyspace == KeyspaceKind::Ring { "the ring" } else { "/kv" };
+        let change = Change::Disallow { role: role.clone(), keys: keys.clone(), keyspace };
+        match client.admin().change_users(&change).await {
+            Ok(_) => revoked.push(name),
+            Err(error) if error.code() == Some(ErrorCode::NotFound) => missing = Some(error),
+            Err(error) if revoked.is_empty() => return Err(error.into()),
+            Err(error) => return Err(Failure::from(error).with_context("revoked it in /kv, but failed in the ring")),
+        }
+    }
+    if let Some(error) = missing.filter(|_| revoked.is_empty()) {
+        return Err(error.into());
+    }
+    print_confirmation(
+        &format!("the role {role} has lost its permission for {keys} in {}", revoked.join(" and ")),
+        format,
+    )
 }
 
 async fn print_roles(client: &Client, format: Format) -> Result<(), Failure> {

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use muster_client::api::health::ClusterHealth;
 use muster_client::{Client, Error, Registry};
-use muster_secret::{CertificateAuthority, SecretFile, Secrets, Stage};
+use muster_secret::{CertificateAuthority, GENERATION, SecretFile, Secrets, Stage};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use tempfile::NamedTempFile;
 
 use crate::connect::ConnectOptions;
@@ -179,6 +181,12 @@ async fn wait_until_nodes_have_secret(client: &Client, secrets: &Secrets, timeou
 pub(crate) async fn write_profile(connect: &ConnectOptions, user: &str, directory: &Path) -> Result<(), Failure> {
     let no_secret = || Error::Invalid("only the cluster's secret can sign a profile; add --secret FILE".to_owned());
     let secrets = connect.open_secret_file()?.ok_or_else(no_secret)?.current();
+    if directory.join("key.pem").exists() && !is_profile(directory) {
+        let directory = directory.display();
+        return Err(command_failure(format!(
+            "{directory} has a key.pem that is not part of a profile; move it away, or choose another directory"
+        )));
+    }
     let missing = || Failure::new(Status::NotFound, format!("user {user} not found; create it with `muster user add`"));
     let generation = connect.build_client()?.admin().users().await?.users.remove(user).ok_or_else(missing)?.generation;
     let (certificate, key) =
@@ -194,6 +202,12 @@ pub(crate) async fn write_profile(connect: &ConnectOptions, user: &str, director
         .map_err(|error| Failure::from_file_error(directory, &error))?;
     let files = [("ca.pem", ca_bundle_pem(&secrets) + &extra_cas), ("cert.pem", certificate), ("key.pem", key)];
     files.iter().try_for_each(|(name, content)| write_private_file(&directory.join(name), content))
+}
+
+/// Returns whether the certificate in `directory` comes from [`write_profile`], and not from the user's own CA.
+fn is_profile(directory: &Path) -> bool {
+    CertificateDer::from_pem_file(directory.join("cert.pem"))
+        .is_ok_and(|der| der.windows(GENERATION.len()).any(|text| text == GENERATION.as_bytes()))
 }
 
 fn ca_bundle_pem(secrets: &Secrets) -> String {

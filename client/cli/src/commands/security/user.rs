@@ -9,6 +9,7 @@ use muster_client::api::quantity::Span;
 use muster_client::api::users::{Access, Change, KeyspaceKind, Permission, Scope};
 use muster_client::{Client, Consistency};
 
+use crate::all_keys;
 use crate::commands::security::secret;
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
@@ -48,6 +49,9 @@ enum UserCommand {
         /// Like --read, but the user may write too. Both flags apply to both keyspaces
         #[arg(long, value_name = "PREFIX", value_parser = crate::key_parser())]
         write: Vec<Key>,
+        /// Confirm an empty prefix for --read or --write, which matches every key
+        #[arg(long)]
+        all: bool,
         /// Write the user's profile to this directory, instead of asking for a password. It needs --secret
         #[arg(long, value_name = "DIR")]
         save_profile: Option<PathBuf>,
@@ -119,7 +123,14 @@ impl User {
             UserCommand::Logout { name } => {
                 (format!("revoked all profiles and tokens of {name}"), Change::LogOut { user: name })
             }
-            UserCommand::Add { name, no_password, read, write, save_profile } => {
+            UserCommand::Add { name, no_password, read, write, all, save_profile } => {
+                let empty = read.iter().chain(&write).filter(|prefix| prefix.as_bytes().is_empty()).count();
+                all_keys::check_confirmed(empty > 0, all, "grant")?;
+                // In `--read '' --write "$P" --all`, the flag was not meant for an unset `P`.
+                if empty > 1 {
+                    let message = "--all confirms only one empty prefix, but there are several; nothing was changed";
+                    return Err(Failure::new(Status::Usage, message));
+                }
                 let permissions = [(Access::Read, read), (Access::ReadWrite, write)];
                 let permissions = permissions.iter().flat_map(|(access, prefixes)| allow_prefixes(*access, prefixes));
                 let user = NewUser { name, no_password, permissions: permissions.collect(), profile: save_profile };
@@ -225,7 +236,7 @@ pub(crate) async fn apply_auth_change(
     print_confirmation(done, format)
 }
 
-fn print_confirmation(done: &str, format: Format) -> Result<(), Failure> {
+pub(super) fn print_confirmation(done: &str, format: Format) -> Result<(), Failure> {
     match format {
         Format::Json => output::print_json(&serde_json::json!({ "done": done }))?,
         Format::Plain => {}

@@ -1,5 +1,6 @@
 //! `muster backup`, `muster verify` and `muster restore`
 
+mod overwrite;
 mod retention;
 mod writer;
 
@@ -32,7 +33,8 @@ const ATTEMPTS: usize = 3;
 /// Write a backup of the running cluster
 ///
 /// The backup contains both keyspaces, leases, users and settings, but not the history. The file appears only once it
-/// is complete and its checksum has been verified.
+/// is complete and its checksum has been verified. It replaces only an empty file, or a backup of this cluster or of one
+/// that this cluster has replaced.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster backup today.backup
@@ -130,9 +132,13 @@ impl Backup {
         }
         let dir =
             if is_dir { &self.file } else { self.file.parent().filter(|dir| *dir != "").unwrap_or(Path::new(".")) };
+        if self.file.is_file() {
+            // Refuse a file that is no backup before the download.
+            overwrite::read_existing(&self.file)?;
+        }
         let mut signals = TerminationSignals::install_handlers()?;
         let (file, summary) = tokio::select! {
-            saved = self.save_to_file(client, dir) => saved.map_err(|error| failure_from_backup_error(error, dir))?,
+            saved = self.save_to_file(client, dir) => saved?,
             signal = signals.recv() => return Err(Failure::from_signal(signal, "the backup was interrupted")),
         };
         let bytes = fs::metadata(&file)?.len();
@@ -165,19 +171,21 @@ impl Backup {
     }
 
     /// Downloads to a hidden file in `dir`, verifies it, and only then renames it to its final name.
-    async fn save_to_file(&self, client: &Client, dir: &Path) -> Result<(PathBuf, Summary), BackupError> {
+    async fn save_to_file(&self, client: &Client, dir: &Path) -> Result<(PathBuf, Summary), Failure> {
+        let failure = |error| failure_from_backup_error(error, dir);
         let mut attempts = 1;
         let (partial, summary) = loop {
-            let partial = retention::create_partial_file(dir)?;
+            let partial = retention::create_partial_file(dir).map_err(|error| failure(error.into()))?;
             match self.download_to_file(client, partial.as_file()).await {
                 Err(error @ BackupError::Incomplete(_)) if attempts < ATTEMPTS => log::warn!("{error}; starting over"),
-                summary => break (partial, summary?),
+                summary => break (partial, summary.map_err(failure)?),
             }
             attempts += 1;
         };
         let file = if self.file.is_dir() { dir.join(retention::backup_file_name(&summary)) } else { self.file.clone() };
-        partial.persist(&file).map_err(io::Error::from)?;
-        File::open(dir)?.sync_all()?;
+        overwrite::check_may_replace(client, &file, &summary).await?;
+        let persisted = partial.persist(&file).map_err(io::Error::from).and_then(|_| File::open(dir)?.sync_all());
+        persisted.map_err(|error| failure(error.into()))?;
         Ok((file, summary))
     }
 

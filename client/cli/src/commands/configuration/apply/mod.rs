@@ -1,22 +1,29 @@
 //! `muster apply`
 //!
-//! No condition of a transaction can say "the keys without a lease are unchanged". So the transaction gets the strongest
-//! conditions that work, and the command then checks that the prefix matched the directory at the new revision.
+//! No condition of a transaction can say "the keys without a lease are unchanged". So there are two ways to commit:
+//!
+//! - Normally, the conditions say that no key with the prefix was written since the read, and that the keys of the unchanged
+//!   files still exist. That excludes every other writer.
+//! - If those conditions are too many or too costly, or keep failing because of keys that do not matter, such as keys with
+//!   a lease, the command takes [a lock](lock). That excludes other applies. It then checks the result, for other writers.
 
 mod git;
+pub(crate) mod lock;
 mod source;
 
-use std::io;
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use muster_client::api::Key;
-use muster_client::api::kv::Value;
-use muster_client::api::txn::{Condition, Put, Relation};
-use muster_client::{Client, Entry};
+use muster_client::api::kv::{Value, text_or_base64};
+use muster_client::api::txn::{Condition, DEFAULT_MAX_OPERATIONS, Put, Relation};
+use muster_client::api::{ErrorCode, Key};
+use muster_client::{Client, Entry, Error};
 use serde_json::json;
 
+use self::lock::PrefixLock;
 use self::source::{Filter, Source};
 use super::{PrefixContents, directory_prefix_parser};
 use crate::batch::{self, KeyWrite};
@@ -26,14 +33,17 @@ use crate::diff;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
-/// The guards of successive attempts. A weaker guard follows if the cluster refuses the conditions as too many or too
-/// costly, or if they keep failing because of keys that do not matter, such as keys with a lease.
-const GUARDS: [Guard; 5] = [Guard::Prefix, Guard::Prefix, Guard::Prefix, Guard::Files, Guard::Changes];
+/// How often to try without the lock, which watchers of the prefix would see.
+const ATTEMPTS_WITHOUT_LOCK: usize = 3;
+const ATTEMPTS_WITH_LOCK: u32 = 6;
+/// How long the holder of the lock gets for its commit, on top of its read. The wait doubles with each attempt, so that slow
+/// applies do not keep taking the lock from each other.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Make a prefix match a directory
 ///
-/// Each file becomes one key, byte for byte; .git and untracked files that Git ignores are left out. The command shows a
-/// diff, and writes the changed keys in one transaction, so readers see all of the change or none. It fails if another
+/// Each file becomes one key, byte for byte; .git and untracked files that Git ignores are left out. The command lists
+/// the changed keys, and writes them in one transaction, so readers see all of the change or none. It fails if another
 /// client makes a conflicting change meanwhile; status 4 means that nothing was written. It never touches keys with a
 /// lease or a TTL, and leaves out their files.
 #[derive(Debug, Args)]
@@ -41,7 +51,7 @@ const GUARDS: [Guard; 5] = [Guard::Prefix, Guard::Prefix, Guard::Prefix, Guard::
   muster apply config/ shop/
   muster apply config/ shop/ --prune --check       is the prefix the same as the directory?
   muster apply . shop/ --exclude '.git*' --exclude '*.md'
-  muster apply secrets/ vault/ -o plain            name the keys, but do not show their values")]
+  muster apply config/ shop/ --check --diff > review.txt")]
 pub(crate) struct Apply {
     #[arg(value_name = "DIR")]
     directory: PathBuf,
@@ -61,9 +71,13 @@ pub(crate) struct Apply {
     #[command(flatten)]
     filter: Filter,
 
-    /// Write nothing, and exit with 4 if there is something to change
+    /// Write nothing. Exit with 4 if there is something to change, or with 1 if the change is too large for the cluster
     #[arg(long)]
     check: bool,
+
+    /// Print the old and new values, which may be secrets. By default, only a terminal gets them
+    #[arg(long)]
+    diff: bool,
 }
 
 /// A key that differs from its file.
@@ -73,42 +87,54 @@ struct Change {
     wanted: Option<Bytes>,
 }
 
-/// What must be unchanged for the transaction to succeed. Each guard includes the ones before it.
-#[derive(Clone, Copy, PartialEq, PartialOrd)]
-enum Guard {
-    /// The keys that the transaction writes.
-    Changes,
-    /// The keys of the other files, as many as fit.
-    Files,
-    /// All keys with the prefix. That condition alone would miss a delete.
-    Prefix,
+/// The changes that the user has seen, and what they were planned from.
+struct Plan {
+    source: Source,
+    stored: PrefixContents,
+    changes: Vec<Change>,
+    /// How long the first read of the prefix took.
+    read_time: Duration,
+}
+
+/// The result of a commit.
+enum Commit {
+    /// All keys to write have got a lease meanwhile.
+    Unnecessary,
+    Written {
+        revision: u64,
+        was_locked: bool,
+    },
 }
 
 impl Apply {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         let client = &connect.build_client()?;
         let mut source = Source::read(&self.directory, &self.filter, self.prune_empty)?;
+        let began = Instant::now();
         let stored = PrefixContents::fetch(client, &self.prefix).await?;
+        let read_time = began.elapsed();
         source.leave_out_leased(&stored);
         source.print_omissions(&stored);
         self.check_kept_keys_fit(&source, &stored)?;
         let changes = self.plan(&source, &stored);
         let kept = if self.prune { 0 } else { source.prunable_keys(&stored).count() };
-        print_changes(&changes, kept, format)
+        let shows_values = self.diff || format == Format::Table && io::stdout().is_terminal();
+        print_changes(&changes, kept, shows_values, format)
             // Don't take a closed pipe for success, because nothing has been written yet.
             .map_err(|error| Failure::new(Status::Failed, format!("failed to write to standard output: {error}")))?;
-        match (changes.len(), self.check) {
-            (0, _) => Ok(()),
-            (count, true) => {
-                Err(Failure::new(Status::ConditionNotMet, output::format_count(count, "key differs", "keys differ")))
-            }
-            (_, false) => {
-                let Some(revision) = self.commit(client, &mut source, stored, changes).await? else { return Ok(()) };
-                let printed = self.print_undo(connect, client, revision, format);
-                self.verify(client, &mut source, revision).await?;
-                Ok(printed?)
-            }
+        if changes.is_empty() {
+            return Ok(());
         }
+        if self.check {
+            return Err(rehearse(client, &changes).await);
+        }
+        let mut plan = Plan { source, stored, changes, read_time };
+        let Commit::Written { revision, was_locked } = self.commit(client, &mut plan).await? else { return Ok(()) };
+        let printed = self.print_undo(connect, client, &plan.stored, revision, format);
+        if was_locked {
+            self.verify(client, &mut plan.source, revision).await?;
+        }
+        Ok(printed?)
     }
 
     /// Returns the changes to make, in the order of the keys.
@@ -129,66 +155,93 @@ impl Apply {
         changes
     }
 
-    /// Writes the changes in one transaction, and returns its revision. Returns `None` if all their keys have got
-    /// a lease meanwhile.
-    async fn commit(
+    /// Writes the changes in one transaction.
+    async fn commit(&self, client: &Client, plan: &mut Plan) -> Result<Commit, Failure> {
+        for _ in 0..ATTEMPTS_WITHOUT_LOCK {
+            let Some(conditions) = self.conditions_without_lock(plan) else { break };
+            match plan.send(client, conditions).await {
+                Ok(Some(revision)) => return Ok(Commit::Written { revision, was_locked: false }),
+                Ok(None) => self.refresh(client, plan).await?,
+                Err(error) if batch::exceeds_limit(&error) => {
+                    // Take no lock for a change that is too large in any case.
+                    let rehearsal = batch::rehearse_transaction(client, to_writes(&plan.changes)).await;
+                    rehearsal.map_err(batch::transaction_failure)?;
+                    break;
+                }
+                Err(error) => return Err(error.into()),
+            }
+            if plan.changes.is_empty() {
+                return Ok(Commit::Unnecessary);
+            }
+        }
+        for attempt in 0..ATTEMPTS_WITH_LOCK {
+            let timeout = (LOCK_TIMEOUT + plan.read_time) * (1 << attempt);
+            let lock = PrefixLock::acquire(client, &self.prefix, timeout).await?;
+            let commit = self.commit_with_lock(client, plan, &lock).await;
+            lock.release(client).await;
+            if let Some(commit) = commit? {
+                return Ok(commit);
+            }
+        }
+        Err(conflict())
+    }
+
+    /// Returns the conditions that guard the whole prefix, or `None` if there are none that could work.
+    fn conditions_without_lock(&self, plan: &Plan) -> Option<Vec<Condition>> {
+        let (prefix, modify_revision) = (Some(self.prefix.clone()), Some(plan.stored.revision + 1));
+        let mut conditions = vec![Condition { prefix, modify_revision, is: Relation::Less, ..Condition::default() }];
+        // The condition on the prefix misses only deletes. Deleting a key that this transaction writes leaves no mix, so
+        // those keys are guarded only as far as that cannot exceed the node's limit.
+        conditions.extend(plan.unchanged_file_conditions());
+        let room = plan.changes.len().max(batch::MAX_WRITES).saturating_sub(conditions.len());
+        let existing = plan.changes.iter().filter(|change| change.current.is_some());
+        conditions.extend(existing.take(room).map(Change::condition));
+        (!plan.stored.is_locked).then_some(conditions)
+    }
+
+    /// Returns `None` if a condition has failed, as when another apply has taken the lock.
+    async fn commit_with_lock(
         &self,
         client: &Client,
-        source: &mut Source,
-        mut stored: PrefixContents,
-        mut changes: Vec<Change>,
-    ) -> Result<Option<u64>, Failure> {
-        let mut refused = None;
-        for guard in GUARDS {
-            if refused == Some(guard) {
-                continue;
-            }
-            let writes: Vec<KeyWrite> = changes.iter().map(Change::to_write).collect();
-            let conditions = self.conditions(guard, source, &stored, &changes);
-            match batch::send_as_transaction(client, &writes, conditions).await {
-                Ok(response) if response.succeeded => return Ok(Some(response.revision)),
-                Ok(_) => {
-                    // Try again only if the diff that the user has seen is still right.
-                    stored = PrefixContents::fetch(client, &self.prefix).await?;
-                    source.leave_out_leased(&stored);
-                    changes.retain(|change| {
-                        let name = &change.key.as_bytes()[self.prefix.as_bytes().len()..];
-                        stored.entries.get(name).is_none_or(|entry| entry.lease.is_none())
-                    });
-                    let planned = self.plan(source, &stored);
-                    if !planned.iter().map(Change::condition).eq(changes.iter().map(Change::condition)) {
-                        break;
-                    }
-                    if changes.is_empty() {
-                        return Ok(None);
-                    }
+        plan: &mut Plan,
+        lock: &PrefixLock,
+    ) -> Result<Option<Commit>, Failure> {
+        self.refresh(client, plan).await?;
+        if plan.changes.is_empty() {
+            return Ok(Some(Commit::Unnecessary));
+        }
+        // Only the first condition is needed against other applies. The others stop other writers, as far as they fit.
+        let mut conditions = vec![lock.condition()];
+        conditions.extend(plan.changes.iter().map(Change::condition));
+        conditions.extend(plan.unchanged_file_conditions());
+        let changes = plan.changes.len();
+        conditions.truncate(DEFAULT_MAX_OPERATIONS.max(changes + 1));
+        loop {
+            match plan.send(client, conditions.clone()).await {
+                Ok(revision) => return Ok(revision.map(|revision| Commit::Written { revision, was_locked: true })),
+                Err(error) if batch::exceeds_limit(&error) && conditions.len() > 1 => {
+                    // Give up the unchanged files, then one key for a node's limit on conditions, then all keys for its limit on bytes.
+                    let fewer = [changes + 1, changes].into_iter().find(|count| *count < conditions.len());
+                    conditions.truncate(fewer.unwrap_or(1));
                 }
-                Err(error) if guard > Guard::Changes && batch::exceeds_limit(&error) => refused = Some(guard),
                 Err(error) => return Err(batch::transaction_failure(error)),
             }
         }
-        Err(Failure::new(
-            Status::ConditionNotMet,
-            "another client has changed the prefix meanwhile; nothing was changed",
-        ))
     }
 
-    /// Returns as many conditions of `guard` as fit into the transaction, beginning with the most important.
-    fn conditions(&self, guard: Guard, source: &Source, stored: &PrefixContents, changes: &[Change]) -> Vec<Condition> {
-        let mut conditions = Vec::new();
-        if guard >= Guard::Prefix {
-            let (prefix, modify_revision) = (Some(self.prefix.clone()), Some(stored.revision + 1));
-            conditions.push(Condition { prefix, modify_revision, is: Relation::Less, ..Condition::default() });
+    /// Reads the prefix again. Fails unless the changes that the user has seen are still right.
+    async fn refresh(&self, client: &Client, plan: &mut Plan) -> Result<(), Failure> {
+        let Plan { source, stored, changes, .. } = plan;
+        *stored = PrefixContents::fetch(client, &self.prefix).await?;
+        source.leave_out_leased(stored);
+        changes.retain(|change| {
+            let name = &change.key.as_bytes()[self.prefix.as_bytes().len()..];
+            stored.entries.get(name).is_none_or(|entry| entry.lease.is_none())
+        });
+        if !self.plan(source, stored).iter().map(Change::condition).eq(changes.iter().map(Change::condition)) {
+            return Err(conflict());
         }
-        // The condition on the prefix already keeps absent keys absent.
-        let guarded = changes.iter().filter(|change| guard < Guard::Prefix || change.current.is_some());
-        conditions.extend(guarded.map(Change::condition));
-        if guard >= Guard::Files {
-            let unchanged = stored.entries.iter().filter(|(name, entry)| source.files.get(*name) == Some(&entry.value));
-            conditions.extend(unchanged.map(|(_, it)| Condition::modify_revision(&it.key, it.modify_revision)));
-        }
-        conditions.truncate(changes.len().max(batch::MAX_WRITES));
-        conditions
+        self.check_kept_keys_fit(source, stored)
     }
 
     /// Fails unless the prefix matched the directory at `revision`.
@@ -206,15 +259,22 @@ impl Apply {
         Err(Failure::new(Status::Failed, format!("the change was written, but {problem}; run the command again")))
     }
 
-    fn print_undo(&self, connect: &ConnectOptions, client: &Client, revision: u64, format: Format) -> io::Result<()> {
+    fn print_undo(
+        &self,
+        connect: &ConnectOptions,
+        client: &Client,
+        stored: &PrefixContents,
+        revision: u64,
+        format: Format,
+    ) -> io::Result<()> {
         let prefix = output::shell_quote(&String::from_utf8_lossy(self.prefix.as_bytes()));
         let mut flags = format!("--change {revision} {}", connect.to_shell_flags());
         if let Some(id) = client.cluster_id() {
             flags += &format!(" --cluster-id {id}");
         }
-        // Where possible, the flags come last, so that the user can append `--yes`.
-        let undo = if self.prefix.as_bytes().starts_with(b"-") {
-            format!("muster revert {flags} -- {prefix}")
+        // A bare argument must be neither a flag nor a key.
+        let undo = if self.prefix.as_bytes().starts_with(b"-") || stored.entries.contains_key(&b""[..]) {
+            format!("muster revert --prefix={prefix} {flags}")
         } else {
             format!("muster revert {prefix} {flags}")
         };
@@ -248,6 +308,19 @@ impl Apply {
     }
 }
 
+impl Plan {
+    /// Sends the changes, and returns their revision, or `None` if a condition does not hold.
+    async fn send(&self, client: &Client, conditions: Vec<Condition>) -> Result<Option<u64>, Error> {
+        let response = batch::send_as_transaction(client, &to_writes(&self.changes), conditions).await?;
+        Ok(response.succeeded.then_some(response.revision))
+    }
+
+    fn unchanged_file_conditions(&self) -> impl Iterator<Item = Condition> {
+        let unchanged = self.stored.entries.iter().filter(|(name, it)| self.source.files.get(*name) == Some(&it.value));
+        unchanged.map(|(_, it)| Condition::modify_revision(&it.key, it.modify_revision))
+    }
+}
+
 impl Change {
     fn action(&self) -> Action {
         Action::between(self.current.is_some(), self.wanted.is_some())
@@ -271,18 +344,53 @@ impl Change {
     }
 }
 
+/// Returns the result of `--check`, for a prefix that differs.
+async fn rehearse(client: &Client, changes: &[Change]) -> Failure {
+    let differs = output::format_count(changes.len(), "key differs", "keys differ");
+    match batch::rehearse_transaction(client, to_writes(changes)).await {
+        Ok(()) => Failure::new(Status::ConditionNotMet, differs),
+        Err(error) if batch::exceeds_limit(&error) => {
+            batch::rehearsal_failure(batch::transaction_failure(error)).with_context(&differs)
+        }
+        // A user who may only read can still look for drift.
+        Err(error) if error.code() == Some(ErrorCode::Forbidden) => {
+            Failure::new(Status::ConditionNotMet, format!("{differs}; this user may not apply the change: {error}"))
+        }
+        Err(error) => Failure::new(Status::ConditionNotMet, format!("{differs}; the real run may fail: {error}")),
+    }
+}
+
+fn to_writes(changes: &[Change]) -> Vec<KeyWrite> {
+    changes.iter().map(Change::to_write).collect()
+}
+
+fn conflict() -> Failure {
+    Failure::new(Status::ConditionNotMet, "another client has changed the prefix meanwhile; nothing was changed")
+}
+
+/// Converts a value to `{"text": …}` or `{"base64": …}`.
+fn value_to_json(value: Option<&Bytes>) -> serde_json::Result<serde_json::Value> {
+    value.map_or(Ok(serde_json::Value::Null), |value| {
+        text_or_base64::serialize(&Some(Value(value.clone())), serde_json::value::Serializer)
+    })
+}
+
 /// `kept` is the number of keys that only `--prune` would delete.
-fn print_changes(changes: &[Change], kept: usize, format: Format) -> io::Result<()> {
+fn print_changes(changes: &[Change], kept: usize, shows_values: bool, format: Format) -> io::Result<()> {
     for change in changes {
         let (verb, key) = (change.action().verb(), output::escape_bytes(change.key.as_bytes()));
+        let (old, new) = (change.current.as_ref().map(|current| &current.value), change.wanted.as_ref());
         match format {
+            Format::Json if shows_values => {
+                let (old, new) = (value_to_json(old)?, value_to_json(new)?);
+                output::print_json(&json!({ "key": change.key, "action": verb, "old": old, "new": new }))?;
+            }
             Format::Json => output::print_json(&json!({ "key": change.key, "action": verb }))?,
             Format::Plain => output::print_tab_separated([verb.to_owned(), key])?,
-            Format::Table => {
-                diff::print_heading(&format!("{verb} {key}"))?;
-                let current = change.current.as_ref().map_or(&[][..], |current| &current.value);
-                diff::print_diff(current, change.wanted.as_deref().unwrap_or_default())?;
-            }
+            Format::Table => diff::print_heading(&format!("{verb} {key}"))?,
+        }
+        if shows_values && format != Format::Json {
+            diff::print_diff(old.map_or(&[], |old| old), new.map_or(&[], |new| new))?;
         }
     }
     let [create, change, delete] = [Action::Create, Action::Change, Action::Delete]

@@ -194,6 +194,10 @@ fn parse_pattern(text: &str) -> Result<Pattern, PatternError> {
         return Err(PatternError { pos: 0, msg: "a pattern cannot be negated" });
     }
     let text = text.trim_end_matches('/');
+    // With an unset variable, the files that it should protect would be published, or their keys pruned.
+    if text.is_empty() {
+        return Err(PatternError { pos: 0, msg: "a pattern cannot be empty" });
+    }
     if text.contains('/') {
         Pattern::new(text.trim_start_matches("./").trim_start_matches('/'))
     } else {

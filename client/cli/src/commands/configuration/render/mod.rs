@@ -75,7 +75,8 @@ pub(crate) struct Render {
     only: Vec<String>,
 
     /// A shell command that must succeed before new files are published. They are in $MUSTER_RENDER_DIR
-    #[arg(long, value_name = "COMMAND")]
+    // An empty command, as from an unset variable, would pass any files.
+    #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     validate: Option<String>,
 
     /// A shell command to run after new files are published. It is repeated until it has succeeded
