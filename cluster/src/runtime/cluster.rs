@@ -184,8 +184,19 @@ impl Cluster {
         local_address: SocketAddr,
     ) -> Result<(Self, mpsc::Receiver<IncomingStream>), StartError> {
         let (udp, tcp) = sockets.unzip();
-        let Options { config, id, boot, address, metadata, filter, seeds: mut names, keys, mut timestamps, limits } =
-            options;
+        let Options {
+            config,
+            id,
+            boot,
+            address,
+            metadata,
+            filter,
+            allows_address,
+            seeds: mut names,
+            keys,
+            mut timestamps,
+            limits,
+        } = options;
         let keys = Arc::new(SharedKeyring::new(keys));
         names.iter().try_for_each(|name| seeds::validate_seed(name))?;
         // Rebuild the seed list with `add_to_seed_list`, which removes duplicates and enforces the size limit.
@@ -214,6 +225,7 @@ impl Cluster {
             me: id,
             handshake_timeout: limits.handshake_timeout,
             keys: Arc::clone(&keys),
+            allows_address: Arc::clone(&allows_address),
             counters: Arc::clone(&counters),
         };
         // Create the channels between the handle, the driver and its helper tasks.
@@ -250,6 +262,7 @@ impl Cluster {
             stopping: Arc::clone(&stopping),
             counters: Arc::clone(&counters),
             keys: Arc::clone(&keys),
+            allows_address,
         });
         // The driver owns the helper tasks, so they stop when it does.
         let mut tasks = JoinSet::new();

@@ -85,6 +85,8 @@ counters! {
     streams_bad_seal,
     /// Streams that ended because of a wrong checksum.
     streams_corrupt,
+    /// Streams and datagrams refused because of their source address.
+    refused_address,
     /// Streams refused because they belong to another cluster.
     refused_other_cluster,
     /// Streams refused because the dialler expected a different member at this address.
@@ -133,6 +135,7 @@ impl Counters {
             Refusal::Version => self.refused_version.add(1),
             Refusal::UnsupportedKind => self.refused_kind.add(1),
             Refusal::Busy => self.refused_busy.add(1),
+            Refusal::Address => self.refused_address.add(1),
             Refusal::Stopping | Refusal::Other(_) => {}
         }
     }

@@ -208,6 +208,7 @@ impl Driver {
         let mut received = first;
         for more in (0..DATAGRAMS_AT_ONCE).rev() {
             match received {
+                Ok((_, from)) if !(self.dialler.allows_address)(from.ip()) => self.counters.refused_address.add(1),
                 Ok((len, from)) => {
                     self.counters.datagrams_received.add(1);
                     self.counters.datagram_bytes_received.add(len);
@@ -357,7 +358,7 @@ impl Driver {
     }
 
     async fn send_datagram(&self, to: SocketAddr, bytes: &[u8]) {
-        let Some(udp) = &self.udp else { return };
+        let Some(udp) = self.udp.as_ref().filter(|_| (self.dialler.allows_address)(to.ip())) else { return };
         let sent = match udp.try_send_to(bytes, to) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 match timeout(SEND_TIMEOUT, udp.send_to(bytes, to)).await {

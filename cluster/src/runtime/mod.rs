@@ -35,7 +35,7 @@ pub(crate) mod fuzz {
 
 pub use cluster::{Cluster, LeaveError, RequestError, StartError, Stopped, View};
 pub use counters::Metrics;
-pub use options::{Limits, Options};
+pub use options::{AddressFilter, Limits, Options};
 pub use seeds::BadSeed;
 pub use streams::accept::IncomingStream;
 pub use streams::dial::{OpenError, Peer, Step};

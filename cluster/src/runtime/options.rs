@@ -1,6 +1,7 @@
 //! The options of a driver.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +10,10 @@ use uuid::Uuid;
 use super::timestamp::TimestampStore;
 use crate::keyring::Keyring;
 use crate::{swim, world};
+
+/// Decides whether a member talks to an IP address. It is asked about each datagram and each new stream, in both
+/// directions, and may change its mind at any time.
+pub type AddressFilter = Arc<dyn Fn(IpAddr) -> bool + Send + Sync>;
 
 /// The identity of this member, its settings and its seeds.
 pub struct Options {
@@ -24,6 +29,8 @@ pub struct Options {
     pub metadata: Bytes,
     /// Tells clusters with the same name and keys apart by their metadata. By default, such clusters merge.
     pub filter: Option<swim::MemberFilter>,
+    /// The addresses that this member talks to. By default, all.
+    pub allows_address: AddressFilter,
     /// Addresses of other members, as `host:port`. Host names are resolved again for every attempt.
     pub seeds: Vec<String>,
     /// The cluster's keys. By default there are none, and nothing is encrypted.
@@ -44,6 +51,7 @@ impl Options {
             address,
             metadata: Bytes::new(),
             filter: None,
+            allows_address: Arc::new(|_| true),
             seeds: Vec::new(),
             keys: Keyring::default(),
             timestamps: Box::new(timestamps),

@@ -21,7 +21,7 @@ use super::sealed::{self, Channel, HandshakeError, Responder};
 use super::stream::{PeerStream, set_socket_options};
 use crate::keyring::EntryName;
 use crate::runtime::counters::Counters;
-use crate::runtime::options::Limits;
+use crate::runtime::options::{AddressFilter, Limits};
 use crate::swim::StreamId;
 use crate::swim::wire::{ClusterHash, Preface, PrefaceResponse, Refusal, StreamKind};
 use crate::world::net::{TcpListener, TcpStream};
@@ -68,6 +68,7 @@ pub(in crate::runtime) struct Acceptor {
     /// the cluster key.
     pub(in crate::runtime) awaiting_proof: PendingHandshakes,
     pub(in crate::runtime) keys: Arc<SharedKeyring>,
+    pub(in crate::runtime) allows_address: AddressFilter,
 }
 
 /// Connections that are waiting for the next handshake message, in order of arrival.
@@ -203,10 +204,11 @@ impl Acceptor {
             Ok(Err(failure)) => return self.count_preface_failure(&failure),
             Err(_) => return self.counters.prefaces_late.add(1),
         };
-        // Check the cluster, the target and the protocol version.
+        // Check the address, the cluster, the target and the protocol version.
         let preface = accepted.preface;
         let response = preface.build_response(self.cluster, self.me);
         let version = match response.result {
+            _ if !(self.allows_address)(from.ip()) => return self.refuse_stream(accepted, Refusal::Address).await,
             _ if self.stopping.load(Ordering::Relaxed) => return self.refuse_stream(accepted, Refusal::Stopping).await,
             Err(reason) => return self.refuse_stream(accepted, reason).await,
             Ok(version) => version,

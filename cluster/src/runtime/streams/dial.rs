@@ -14,6 +14,7 @@ use super::sealed::{self, Channel};
 use super::stream::{PeerStream, set_socket_options};
 use crate::keyring::EntryName;
 use crate::runtime::counters::Counters;
+use crate::runtime::options::AddressFilter;
 use crate::swim::wire::{ClusterHash, Preface, PrefaceError, PrefaceResponse, Refusal, StreamKind};
 use crate::world::net::TcpStream;
 
@@ -76,6 +77,12 @@ pub enum OpenError {
     /// The stream kind is reserved for the membership protocol.
     #[error("invalid stream kind {0}: application streams must use kinds 16 to 255")]
     ReservedKind(u8),
+    /// This member's [`AddressFilter`] rejects the address.
+    #[error("did not connect to {address}, which is outside the networks that this member allows")]
+    NotAllowed {
+        /// The address of the peer.
+        address: SocketAddr,
+    },
     /// The host refuses the connection because no process listens on the port. A firewall can cause the same error.
     #[error("failed to connect to {address}: no process is listening on that port")]
     ConnectionRefused {
@@ -144,13 +151,20 @@ pub enum OpenError {
 }
 
 /// Opens streams on behalf of this member.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(in crate::runtime) struct Dialler {
     pub(in crate::runtime) cluster: ClusterHash,
     pub(in crate::runtime) me: Uuid,
     pub(in crate::runtime) handshake_timeout: Duration,
     pub(in crate::runtime) keys: Arc<SharedKeyring>,
+    pub(in crate::runtime) allows_address: AddressFilter,
     pub(in crate::runtime) counters: Arc<Counters>,
+}
+
+impl std::fmt::Debug for Dialler {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Dialler").field("me", &self.me).finish_non_exhaustive()
+    }
 }
 
 impl Dialler {
@@ -162,6 +176,9 @@ impl Dialler {
         target: Option<Uuid>,
         kind: StreamKind,
     ) -> Result<PeerStream, OpenError> {
+        if !(self.allows_address)(address.ip()) {
+            return Err(OpenError::NotAllowed { address });
+        }
         // Distinguish the connection errors carefully, because callers treat a refused connection as proof that the
         // peer's process has exited.
         let mut tcp = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {

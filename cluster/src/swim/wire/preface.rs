@@ -228,6 +228,9 @@ pub enum Refusal {
     /// The acceptor is stopping (6).
     #[error("the member is shutting down")]
     Stopping,
+    /// The acceptor does not talk to the dialler's IP address (7).
+    #[error("the source address is outside its allowed networks")]
+    Address,
     /// A reason code that only a newer release knows.
     #[error("unknown reason code {0}")]
     Other(u8),
@@ -242,6 +245,7 @@ impl Refusal {
             Self::UnsupportedKind => 4,
             Self::Busy => 5,
             Self::Stopping => 6,
+            Self::Address => 7,
             Self::Other(byte) => byte,
         }
     }
@@ -254,6 +258,7 @@ impl Refusal {
             4 => Self::UnsupportedKind,
             5 => Self::Busy,
             6 => Self::Stopping,
+            7 => Self::Address,
             byte => Self::Other(byte),
         }
     }
