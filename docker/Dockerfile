@@ -41,8 +41,8 @@ FROM scratch AS node
 COPY --from=builder /out/etc /etc
 COPY --from=builder --chown=65532:65532 /out/data /data
 COPY --from=builder /out/bin/muster /out/bin/muster-node /
-# `muster import -` needs a temporary file.
-ENV PATH=/ MUSTER_DATA_DIR=/data/node TMPDIR=/data
+# `muster import -` needs a temporary file. MUSTER_HTTP would override a configuration file; MUSTER_LISTEN_ALL does not.
+ENV PATH=/ MUSTER_DATA_DIR=/data/node MUSTER_LISTEN_ALL=true TMPDIR=/data
 USER 65532:65532
 VOLUME /data
 # 8050 for clients, 8051 for other nodes: gossip on UDP, streams on TCP.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Parser;
 use muster_api::quantity::Span;
 use muster_common::logging::LogFormat;
-use muster_listener::TlsFlags;
+use muster_listener::{AllowedNetworks, TlsFlags};
 
 /// The service through which the nodes of a Muster cluster find each other.
 ///
@@ -27,9 +27,14 @@ pub struct Flags {
     #[arg(long, value_name = "ADDR", env = "MUSTER_HTTP", default_value = "0.0.0.0:8080")]
     pub http: SocketAddr,
 
+    /// The networks that an open registry serves.
+    #[command(flatten)]
+    pub allowed_networks: AllowedNetworks,
+
     /// Only accept requests for these host names, localhost and IP addresses.
     ///
-    /// This protects against DNS rebinding. By default, a registry that is not on loopback accepts any host name.
+    /// This protects against DNS rebinding. By default, an open registry that is not on loopback also accepts its own
+    /// name, names without a dot, and those below .localhost, .local, .internal and .svc.
     #[arg(long, env = "MUSTER_ALLOWED_HOSTS", value_name = "NAME", value_delimiter = ',',
           value_parser = muster_listener::parse_host_name)]
     pub allowed_hosts: Vec<String>,

@@ -107,7 +107,7 @@ pub async fn run(flags: Flags) -> Result<(), StartError> {
     if !flags.is_secured() && !serving.address.ip().is_loopback() {
         log::warn!(
             event = "insecure", address:% = serving.address;
-            "any host that can reach {} can register fake nodes; --secret prevents that",
+            "any host in --allowed-networks (by default, the private networks) that can reach {} can register fake nodes; --secret prevents that",
             serving.address
         );
     }
@@ -145,6 +145,7 @@ impl RunningRegistry {
         let site = SiteConfig {
             metrics_socket: metrics_socket.map_err(wrap_system_error("failed to listen on --metrics-http"))?,
             allowed_hosts: flags.allowed_hosts.clone(),
+            allowed_networks: flags.allowed_networks.clone(),
             tls: flags.tls.load_tls(&flags.allowed_hosts)?,
             ..SiteConfig::default()
         };

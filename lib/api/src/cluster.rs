@@ -265,6 +265,10 @@ pub struct Security {
     /// The time until `--tls-cert` expires. The value is negative once the certificate has expired, and `null` if the
     /// flag is not set.
     pub certificate_seconds_left: Option<i64>,
+    /// The members that keep authentication from being enabled, because the node has no secret, and its
+    /// `--allowed-networks` does not name their addresses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub untrusted_members: Vec<String>,
 }
 
 impl Status {

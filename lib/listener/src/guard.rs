@@ -1,34 +1,51 @@
-//! Protects against cross-site request forgery (CSRF) and DNS rebinding.
+//! Keeps strangers and web pages away from a server.
 //!
-//! A browser sends requests on behalf of any page that it shows, even to servers on the user's own machine:
+//! A server that needs no credentials serves only the [allowed networks](crate::AllowedNetworks). But a browser in
+//! those networks sends requests on behalf of any page that it shows:
 //!
-//! - A page on `http://evil.example` posts a form to `http://127.0.0.1:8050/kv/key`. The browser identifies the page's
-//!   site in `Origin` or `Sec-Fetch-Site`, so the server rejects such writes.
-//! - The owner of `evil.example` makes that name resolve to 127.0.0.1 (DNS rebinding). The browser then treats the page
-//!   and the server as one site, so the page can read as well. A server on loopback therefore rejects host names that
-//!   are not its own. A server in a container cannot tell that its port is published on loopback, so it needs
-//!   `--allowed-hosts`.
+//! - A page on `http://evil.example` posts a form to `http://127.0.0.1:8050/kv/key` (CSRF). The browser identifies the
+//!   page's site in `Origin` or `Sec-Fetch-Site`, so the server rejects such writes, as Go's
+//!   `http.CrossOriginProtection` does.
+//! - The owner of `evil.example` makes that name resolve to the server (DNS rebinding). The browser then treats the page
+//!   and the server as one site, so the page can read as well. The server therefore checks the host name:
 //!
-//! Clients other than browsers send neither header. The first rule is the same as in Go's `http.CrossOriginProtection`.
+//! | server | accepts IP addresses, `localhost`, its own names, and |
+//! |---|---|
+//! | on loopback, or with `--allowed-hosts` | the names in that flag |
+//! | otherwise, if it needs no credentials | the names that nobody can register in the public DNS |
+//! | otherwise | every name |
+//!
+//! The host name does not matter in a request that no page can make: one in cleartext HTTP/2, or with the header
+//! `Sec-Muster-Client`. Browsers do not let a page set a header that begins with `Sec-`.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
-use actix_web::http::Method;
 use actix_web::http::header::{HOST, HeaderMap, HeaderName, ORIGIN};
+use actix_web::http::{Method, Version};
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
+use muster_common::rate_limit::LogRateLimit;
 
-use crate::{SiteConfig, Tls, cors};
+use crate::{Peer, RemoteAddr, SiteConfig, Tls, cors};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const SEC_MUSTER_CLIENT: HeaderName = HeaderName::from_static(muster_api::header::CLIENT);
+/// The top-level domains that exist only inside a network. Kubernetes names its services `NAME.NAMESPACE.svc`.
+const PRIVATE_DOMAINS: [&str; 4] = ["localhost", "local", "internal", "svc"];
+/// How often a connection from outside the allowed networks checks that the server still needs a login.
+const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+static REFUSED_SOURCES: LogRateLimit = LogRateLimit::new();
+static REFUSED_HOSTS: LogRateLimit = LogRateLimit::new();
 
 /// Checks requests before they reach the routes.
 #[derive(Debug, Clone)]
 pub(crate) struct RequestGuard {
-    /// The server's host names, or `None` if it accepts every name.
-    names: Option<Vec<String>>,
-    /// The other sites whose pages may use the server.
-    origins: Vec<String>,
+    /// The host names that requests may always use.
+    names: Vec<String>,
+    /// Whether those are the only names, even if the server needs credentials.
+    is_strict: bool,
     /// Whether the port serves only health checks and metrics.
     is_for_metrics: bool,
 }
@@ -36,18 +53,22 @@ pub(crate) struct RequestGuard {
 impl RequestGuard {
     /// Creates the guard for a server that listens on `address`.
     pub(crate) fn new(address: SocketAddr, site: &SiteConfig) -> Self {
-        let names = || [&site.host_names[..], &site.allowed_hosts, &["localhost".to_owned()]].concat();
-        let checks_names = address.ip().to_canonical().is_loopback() || !site.allowed_hosts.is_empty();
-        Self { names: checks_names.then(names), origins: site.allowed_origins.clone(), is_for_metrics: false }
+        let is_strict = address.ip().to_canonical().is_loopback() || !site.allowed_hosts.is_empty();
+        let mut names = [&site.host_names[..], &site.allowed_hosts, &["localhost".to_owned()]].concat();
+        if !is_strict {
+            names.push(rustix::system::uname().nodename().to_string_lossy().into_owned());
+            names.extend(site.tls.iter().flat_map(Tls::names).cloned());
+        }
+        Self { names, is_strict, is_for_metrics: false }
     }
 
     /// Creates the guard for `--metrics-http`.
     pub(crate) fn for_metrics() -> Self {
-        Self { names: None, origins: Vec::new(), is_for_metrics: true }
+        Self { names: Vec::new(), is_strict: false, is_for_metrics: true }
     }
 
-    /// Returns an error response if the request must be rejected: for missing TLS or credentials, an unknown host name,
-    /// a cross-site write, or a path that the metrics port does not serve.
+    /// Returns an error response if the request must be rejected: for missing TLS or credentials, its source address, an
+    /// unknown host name, a cross-site write, or a path that the metrics port does not serve.
     pub(crate) fn rejection_response(&self, request: &HttpRequest, site: &SiteConfig) -> Option<HttpResponse> {
         let missing = if is_health_check(request.path()) { None } else { missing_credential_message(request, site) };
         let (mut head, code, message) = match missing {
@@ -58,7 +79,9 @@ impl RequestGuard {
                 "this port serves only /livez, /readyz and /metrics".to_owned(),
             ),
             None => {
-                let reason = self.denial_reason(request.method(), request.headers())?;
+                let reason = source_refusal(site, request.peer_addr(), request.path())
+                    .or_else(|| self.host_refusal(request, site))
+                    .or_else(|| cross_site_refusal(request.method(), request.headers(), &site.allowed_origins))?;
                 (HttpResponse::Forbidden(), ErrorCode::Forbidden, reason)
             }
         };
@@ -66,29 +89,101 @@ impl RequestGuard {
         Some(head.json(ErrorBody { error: ErrorDetail::new(code, message, outcome) }))
     }
 
-    /// Returns the reason if the request uses an unknown host name or is a cross-site write.
-    fn denial_reason(&self, method: &Method, headers: &HeaderMap) -> Option<String> {
-        let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-        let host = text(HOST).unwrap_or_default();
-        if let Some(names) = &self.names
-            && !is_accepted_host(host, names)
-        {
-            let host: String = host.chars().take(100).collect();
-            return Some(format!(
-                "host name `{host}` is not allowed; use localhost or an IP address, or add it to --allowed-hosts"
-            ));
+    /// Logs and returns the reason if the request may come from a page that has rebound its host name.
+    fn host_refusal(&self, request: &HttpRequest, site: &SiteConfig) -> Option<String> {
+        if request.headers().contains_key(SEC_MUSTER_CLIENT) {
+            return None;
         }
-        let is_foreign = match (text(SEC_FETCH_SITE), text(ORIGIN)) {
-            _ if is_read_method(method) || cors::allowed_origin(headers, &self.origins).is_some() => false,
-            (Some(site), _) => !matches!(site, "same-origin" | "none"),
-            // Browsers omit `Sec-Fetch-Site` unless the URL uses HTTPS or localhost.
-            (None, Some(origin)) => {
-                !origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(host))
-            }
-            (None, None) => false,
-        };
-        is_foreign.then(|| "cross-origin writes are not allowed; nothing was done (see --allowed-origins)".to_owned())
+        let host = request.headers().get(HOST).map(|host| String::from_utf8_lossy(host.as_bytes()))?;
+        let is_cleartext_http2 =
+            || request.version() == Version::HTTP_2 && crate::request_peer(request).is_some_and(|peer| !peer.has_tls);
+        if self.accepts_host(&host, site) || is_public_path(request.path()) || is_cleartext_http2() {
+            return None;
+        }
+        let host = host.chars().take(100).collect::<String>().escape_debug().to_string();
+        let reason = format!("host name `{host}` is not allowed; use an IP address, or add it to --allowed-hosts");
+        if let Some(suppressed) = REFUSED_HOSTS.try_acquire() {
+            log::warn!(event = "host_refused", suppressed; "refused a request: {reason}{suppressed}");
+        }
+        Some(reason)
     }
+
+    /// Whether the `Host` header is one of those in the module's table.
+    fn accepts_host(&self, host: &str, site: &SiteConfig) -> bool {
+        let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            Some((address, _)) => address,
+            None => host.split_once(':').map_or(host, |(name, _)| name),
+        };
+        let relative = name.strip_suffix('.').unwrap_or(name);
+        // DNS rebinding needs a name. HTTP/1.0 clients may omit it, but browsers never do.
+        if host.is_empty()
+            || name.parse::<IpAddr>().is_ok()
+            || self.names.iter().any(|known| known.eq_ignore_ascii_case(relative))
+        {
+            return true;
+        }
+        let is_private = match relative.rsplit_once('.') {
+            Some((_, domain)) => PRIVATE_DOMAINS.iter().any(|private| private.eq_ignore_ascii_case(domain)),
+            // With a final dot, a single label is a top-level domain.
+            None => name == relative,
+        };
+        !self.is_strict && (is_private || site.needs_credentials())
+    }
+}
+
+/// Logs and returns the reason if the server needs no credentials, and the client is outside the allowed networks.
+pub(crate) fn source_refusal(site: &SiteConfig, client: RemoteAddr, path: &str) -> Option<String> {
+    if is_in_allowed_networks(site, client) || is_public_path(path) || site.needs_credentials() {
+        return None;
+    }
+    let client = client.map_or_else(|| "an unknown address".to_owned(), |it| it.ip().to_canonical().to_string());
+    let reason = format!(
+        "{client} is outside the networks that this server serves without credentials; secure the server with \
+         --secret, or add the address to its --allowed-networks"
+    );
+    if let Some(suppressed) = REFUSED_SOURCES.try_acquire() {
+        log::warn!(event = "address_refused", client, suppressed; "refused a request: {reason}{suppressed}");
+    }
+    Some(reason)
+}
+
+/// Waits until a connection must end, because it was served for the sake of a login that the server no longer needs.
+/// Anyone may open a stream of etcd's watches, and could otherwise keep it until authentication is turned off.
+pub(crate) async fn wait_until_source_is_disallowed(site: &SiteConfig, peer: &Peer) {
+    if is_in_allowed_networks(site, peer.address) || site.tls.as_ref().is_some_and(Tls::needs_credentials) {
+        return std::future::pending().await;
+    }
+    let mut was_served = false;
+    loop {
+        match site.needs_credentials() {
+            true => was_served = true,
+            false if was_served => return,
+            false => {}
+        }
+        Box::pin(tokio::time::sleep(LOGIN_CHECK_INTERVAL)).await;
+    }
+}
+
+fn is_in_allowed_networks(site: &SiteConfig, client: RemoteAddr) -> bool {
+    client.is_some_and(|client| site.allowed_networks.contains(client.ip()))
+}
+
+/// Returns the reason if the request is a write from a page of another site than the server and `origins`.
+fn cross_site_refusal(method: &Method, headers: &HeaderMap, origins: &[String]) -> Option<String> {
+    if is_read_method(method) || cors::allowed_origin(headers, origins).is_some() {
+        return None;
+    }
+    let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let is_foreign = match (text(SEC_FETCH_SITE), text(ORIGIN)) {
+        (Some(site), _) => !matches!(site, "same-origin" | "none"),
+        // Browsers omit `Sec-Fetch-Site` unless the URL uses HTTPS or localhost.
+        (None, Some(origin)) => {
+            let host = text(HOST).unwrap_or_default();
+            !origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(host))
+        }
+        (None, None) => false,
+    };
+    is_foreign.then(|| "cross-origin writes are not allowed; nothing was done (see --allowed-origins)".to_owned())
 }
 
 /// Parses a value of `--allowed-hosts`.
@@ -128,63 +223,60 @@ pub(crate) fn is_public_path(path: &str) -> bool {
 
 /// Whether a path is a health check, which orchestrators request without credentials.
 fn is_health_check(path: &str) -> bool {
-    matches!(path, "/livez" | "/readyz" | "/health") || path.starts_with("/livez/") || path.starts_with("/readyz/")
+    matches!(path, "/livez" | "/readyz" | "/health")
+        || path.starts_with("/livez/")
+        || path.starts_with("/readyz/")
+        || path.starts_with("/grpc.health.v1.Health/")
 }
 
 fn is_read_method(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
 }
 
-/// Whether the `Host` header is an IP address or one of `names`. IP addresses are always accepted, because a DNS
-/// rebinding attack needs a host name.
-fn is_accepted_host(host: &str, names: &[String]) -> bool {
-    let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((address, _)) => address,
-        None => host.split_once(':').map_or(host, |(name, _)| name),
-    };
-    let is_known = || names.iter().any(|known| known.eq_ignore_ascii_case(name.strip_suffix('.').unwrap_or(name)));
-    // HTTP/1.0 clients may omit `Host`, but browsers never do.
-    host.is_empty() || name.parse::<IpAddr>().is_ok() || is_known()
-}
-
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use actix_web::http::header::HeaderValue;
 
     use super::*;
 
-    fn refuses(listens: &str, method: Method, given: &[(HeaderName, &'static str)]) -> bool {
-        let guard = RequestGuard::new(
-            listens.parse().unwrap(),
-            &SiteConfig { host_names: vec!["Node.example".to_owned()], ..SiteConfig::default() },
-        );
+    #[test]
+    fn a_server_accepts_the_host_names_of_its_kind() {
+        let open = SiteConfig { host_names: vec!["Node.example".to_owned()], ..SiteConfig::default() };
+        let with_login = SiteConfig { needs_login: Some(Arc::new(|| true)), ..open.clone() };
+        let with_flag = SiteConfig { allowed_hosts: vec!["db.example".to_owned()], ..with_login.clone() };
+        let own = " localhost LOCALHOST:8050 localhost.:8050 127.0.0.9:1 [::1]:8050 10.0.0.1 node.example:1";
+        let private =
+            "n1 registry:8080 a.localhost nas.LOCAL db.shop.svc db.shop.svc.cluster.local. host.docker.internal:1";
+        let public =
+            "evil.example:8050 localhost.evil.example 127.0.0.1.evil.example db.shop evil. a.xlocal a.local.example";
+        // Whether the private and the public names are accepted.
+        for (address, site, expected) in [
+            ("0.0.0.0:1", &open, [true, false]),
+            ("10.0.0.1:1", &open, [true, false]),
+            ("0.0.0.0:1", &with_login, [true, true]),
+            ("0.0.0.0:1", &with_flag, [false, false]),
+            ("127.0.1.1:1", &open, [false, false]),
+            ("[::1]:1", &with_login, [false, false]),
+            ("[::ffff:127.0.0.1]:1", &open, [false, false]),
+        ] {
+            let guard = RequestGuard::new(address.parse().unwrap(), site);
+            for (hosts, expected) in [(own, true), (private, expected[0]), (public, expected[1])] {
+                for host in hosts.split(' ') {
+                    assert_eq!(guard.accepts_host(host, site), expected, "{host} at {address}");
+                }
+            }
+        }
+        assert!(RequestGuard::new(([0; 4], 1).into(), &with_flag).accepts_host("db.example:1", &with_flag));
+    }
+
+    fn is_cross_site(method: &Method, given: &[(HeaderName, &'static str)]) -> bool {
         let mut headers = HeaderMap::new();
         for (name, value) in given {
             headers.insert(name.clone(), HeaderValue::from_static(value));
         }
-        guard.denial_reason(&method, &headers).is_some()
-    }
-
-    #[test]
-    fn a_server_on_loopback_answers_to_its_own_names_only() {
-        for own in [
-            "",
-            "localhost",
-            "LOCALHOST:8050",
-            "localhost.:8050",
-            "127.0.0.9:1",
-            "[::1]:8050",
-            "10.0.0.1",
-            "node.example:1",
-        ] {
-            assert!(!refuses("127.0.0.1:8050", Method::GET, &[(HOST, own)]), "{own}");
-        }
-        for foreign in ["evil.example:8050", "localhost.evil.example", "127.0.0.1.evil.example", "evil", "[evil]"] {
-            for on_loopback in ["127.0.0.1:8050", "127.0.1.1:8050", "[::1]:8050", "[::ffff:127.0.0.1]:8050"] {
-                assert!(refuses(on_loopback, Method::GET, &[(HOST, foreign)]), "{foreign}");
-            }
-            assert!(!refuses("0.0.0.0:8050", Method::GET, &[(HOST, foreign)]), "a proxy may send {foreign}");
-        }
+        cross_site_refusal(method, &headers, &[]).is_some()
     }
 
     #[test]
@@ -206,9 +298,9 @@ mod tests {
         for (headers, refused) in cases {
             let headers: Vec<_> = headers.iter().cloned().chain([host.clone()]).collect();
             for method in [Method::PUT, Method::POST, Method::DELETE, Method::PATCH] {
-                assert_eq!(refuses("0.0.0.0:8050", method, &headers), *refused, "{headers:?}");
+                assert_eq!(is_cross_site(&method, &headers), *refused, "{headers:?}");
             }
-            assert!(!refuses("0.0.0.0:8050", Method::GET, &headers), "a link from elsewhere: {headers:?}");
+            assert!(!is_cross_site(&Method::GET, &headers), "a link from elsewhere: {headers:?}");
         }
     }
 }

@@ -14,6 +14,7 @@ mod endless;
 mod error;
 mod guard;
 mod http2;
+mod networks;
 mod outgoing;
 mod system;
 
@@ -52,6 +53,7 @@ pub use http2::{GrpcHandler, PortBudgets, await_unless_stream_reset, send_with_b
 use muster_common::fair::{Account, ClientId};
 use muster_common::rate_limit::LogRateLimit;
 use muster_common::wakeups::{self, Inbox};
+pub use networks::AllowedNetworks;
 pub use outgoing::{MessageParts, ResponseBudget, TooMuchUnread};
 use socket2::{SockRef, TcpKeepalive};
 pub use system::files::{check_file_limit, raise_file_limit};
@@ -77,10 +79,14 @@ static REFUSED_HTTP2: LogRateLimit = LogRateLimit::new();
 /// The settings of a server, other than its routes.
 #[derive(Clone, Default)]
 pub struct SiteConfig {
-    /// On loopback, the server accepts only requests for localhost, IP addresses and these host names.
+    /// The server's own host names, which requests may always use.
     pub host_names: Vec<String>,
-    /// Additional host names. If there are any, the server checks host names even when it is not on loopback.
+    /// The host names from `--allowed-hosts`.
     pub allowed_hosts: Vec<String>,
+    /// The networks that the server serves while it needs no credentials.
+    pub allowed_networks: AllowedNetworks,
+    /// Returns whether the service itself demands credentials, whatever its TLS settings are.
+    pub needs_login: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
     /// The origins of the web pages that may use the server.
     pub allowed_origins: Vec<String>,
     /// An extra socket that serves only health checks and `/metrics`, without TLS. See [`bind_metrics_socket`].
@@ -99,6 +105,11 @@ pub struct SiteConfig {
 }
 
 impl SiteConfig {
+    /// Whether the server refuses clients without credentials at the moment.
+    fn needs_credentials(&self) -> bool {
+        self.tls.as_ref().is_some_and(Tls::needs_credentials) || self.needs_login.as_ref().is_some_and(|needs| needs())
+    }
+
     fn reason_to_refuse_http2(&self) -> Option<&'static str> {
         self.http2_refusal.as_ref()?()
     }
@@ -280,6 +291,7 @@ fn add_listener(
                         tokio::select! {
                             biased;
                             () = tls::wait_until_connection_is_disallowed(tls, &peer, reloads) => Ok(()),
+                            () = guard::wait_until_source_is_disallowed(&worker.site, &peer) => Ok(()),
                             served = account.scope(scheduler::run_fairly(serving)) => served,
                         }
                     }
@@ -350,8 +362,13 @@ struct Worker<S> {
 impl<S: Service<Request, Response = ServiceResponse, Error = actix_web::Error>> Worker<S> {
     /// Serves HTTP/2 until the connection ends or makes no progress.
     async fn serve_http2(&self, stream: WatchedStream, stopping: impl Future<Output = ()>) -> io::Result<()> {
-        let handler = |request, respond, peer| match &self.site.grpc {
-            Some(grpc) if http2::is_grpc(&request) => grpc(request, respond, peer),
+        let handler = |request, respond, peer: Rc<Peer>| match &self.site.grpc {
+            Some(grpc) if http2::is_grpc(&request) => {
+                match guard::source_refusal(&self.site, peer.address, request.uri().path()) {
+                    Some(reason) => http2::deny_grpc_call(request, respond, reason).map(drop).boxed_local(),
+                    None => grpc(request, respond, peer),
+                }
+            }
             _ => http2::bridge::handle_plain_request(&self.routes, &self.limits, request, respond, peer)
                 .map(drop)
                 .boxed_local(),

@@ -52,6 +52,7 @@ impl HttpPort {
             metrics_socket: flags.metrics_http.map(bind_metrics).transpose()?,
             host_names: flags.client_host_names(),
             allowed_hosts: flags.allowed_hosts.clone(),
+            allowed_networks: flags.allowed_networks.clone(),
             tls,
             ..SiteConfig::default()
         };
@@ -64,7 +65,7 @@ impl HttpPort {
             return Ok(socket.try_clone()?);
         }
         let saved = || Identity::read(&self.flags.data_dir).ok().and_then(|(identity, _)| identity.ports().0);
-        let address = with_saved_port(self.flags.http.address, saved);
+        let address = with_saved_port(self.flags.http_address(), saved);
         let socket = server::bind(address).map_err(StartError::from_bind(address, "--http"))?;
         Ok(self.socket.insert(socket).try_clone()?)
     }
@@ -79,7 +80,8 @@ impl HttpPort {
 }
 
 impl ClientPort for HttpPort {
-    async fn stand_by(&mut self, waiting: Waiting) -> Result<SocketAddr, StartError> {
+    async fn stand_by(&mut self, flags: &Flags, waiting: Waiting) -> Result<SocketAddr, StartError> {
+        self.flags.clone_from(flags);
         self.has_node.send_replace(false);
         let socket = self.socket()?;
         let address = socket.address;
@@ -96,23 +98,9 @@ impl ClientPort for HttpPort {
         // New connections wait in the socket's backlog until the next server accepts them.
         self.replace_server(None).await;
         let socket = self.socket()?;
-        let (address, tls) = (socket.address, &self.site.tls);
-        let app = AppState::new(&parts.services, tls.clone(), &self.flags);
+        let app = AppState::new(&parts.services, self.site.tls.clone(), &self.flags);
         self.server = Some(Server::Node(socket.serve(self.site.clone(), app)?));
         self.has_node.send_replace(true);
-
-        let needs_credentials =
-            tls.as_ref().is_some_and(|tls| tls.requires_client_certificate() || tls.is_secret_enforced());
-        if !parts.services.keyspace.subscribe_users().borrow().enabled
-            && !needs_credentials
-            && !address.ip().is_loopback()
-        {
-            log::warn!(
-                event = "insecure", address:%;
-                "clients are not authenticated: any host that can reach {address} can read and write all data (see \
-                 --secret)"
-            );
-        }
         Ok(())
     }
 
@@ -142,17 +130,16 @@ mod tests {
     async fn a_stopped_http_server_has_released_the_node() {
         let dir = tempfile::tempdir().unwrap();
         let args = ["muster-node", "--data-dir", dir.path().to_str().unwrap(), "--http", "127.0.0.1:0"];
-        let flags = Arc::new(flags::try_parse(args.map(Into::into)).unwrap());
+        let flags = flags::try_parse(args.map(Into::into)).unwrap();
         let options = StorageOptions { segment_bytes: 1 << 20, reserve_bytes: 0, ..StorageOptions::default() };
-        let identity = Arc::new(Identity::open(&flags.data_dir, false).unwrap().into());
+        let identity = Identity::open(&flags.data_dir, false).unwrap();
         let storage = Arc::new(Storage::open(&flags.data_dir, &options).unwrap());
-        let context =
-            NodeContext { flags: flags.clone(), identity, discovery: None, peer_keys: None, mode: Mode::Isolated };
-        let parts = NodeParts::start(context, storage, None, flags.http.address).await.unwrap();
+        let context = NodeContext::alone(flags.clone(), identity, &storage, Mode::Isolated);
+        let parts = NodeParts::start(context, storage, None, flags.http_address()).await.unwrap();
 
         let users = Arc::strong_count(&parts.keyspace);
         let app = AppState::new(&parts.services, None, &flags);
-        let http = server::bind(flags.http.address).unwrap().serve(Default::default(), app).unwrap();
+        let http = server::bind(flags.http_address()).unwrap().serve(Default::default(), app).unwrap();
         assert!(Arc::strong_count(&parts.keyspace) > users);
         http.stop().await;
         assert_eq!(Arc::strong_count(&parts.keyspace), users);

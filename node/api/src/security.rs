@@ -1,15 +1,21 @@
-//! Reports this node's security settings, and enables authentication when the node has a secret.
+//! Reports this node's security settings, and decides when authentication must or may be enabled.
 
 use std::sync::Weak;
 use std::time::{Duration, UNIX_EPOCH};
 
 use muster_api::cluster::Security;
 use muster_api::users::ROOT;
+use muster_common::tasks::join_all;
+use muster_doctor::views::{NodeView, current_members};
 use muster_listener::Tls;
+use muster_server::admin::AdminError;
+use muster_server::admin::inspector::InspectRequest;
+use muster_server::members::peer_filter::USERS_ADVICE;
 use muster_store::model::Author;
 use muster_store::model::auth::users::{Secrets, UserChange};
 
 use super::AppState;
+use super::gate::Caller;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,6 +53,38 @@ pub(super) async fn enable_auth_if_required(app: &AppState) {
     }
 }
 
+/// Changes users or roles for a caller who is authorized to do so.
+pub(super) async fn change_users(
+    app: &AppState,
+    caller: &Caller,
+    changes: Vec<UserChange>,
+    timeout: Duration,
+) -> Result<(), AdminError> {
+    if changes.contains(&UserChange::Enable(true)) && !app.gate.is_auth_enabled() {
+        check_members_trust_each_other(app).await?;
+    }
+    Ok(app.gate.change_users(caller, changes, timeout).await?)
+}
+
+/// Fails if a node would no longer trust the address of a member once authentication is enabled. That depends on each
+/// node's flags, so the applier cannot decide it. A node that is down checks it when it starts.
+async fn check_members_trust_each_other(app: &AppState) -> Result<(), AdminError> {
+    let members = app.reporter.members().members;
+    let others = current_members(&members).filter(|member| member.id != app.identity.node_id());
+    let views = join_all(others.map(|member| app.inspector.query_node::<NodeView>(member.id, InspectRequest::View {})));
+    let statuses = views.await.into_iter().flatten().flat_map(|view| view.status);
+    let mut nodes = vec![("this node".to_owned(), app.reporter.peer_security())];
+    nodes.extend(statuses.map(|status| (status.name, status.security)));
+    match nodes.into_iter().find(|(_, security)| !security.untrusted_members.is_empty()) {
+        None => Ok(()),
+        Some((name, security)) => Err(AdminError::Conflict(format!(
+            "cannot enable authentication: a node with users and no secret trusts no network, so {name} would be cut \
+             off from {}; nothing was changed. {USERS_ADVICE}",
+            security.untrusted_members.join(" and ")
+        ))),
+    }
+}
+
 /// Returns the `security` section of `/cluster/status`.
 pub(super) fn security_status(app: &AppState) -> Security {
     let peers = app.reporter.peer_security();
@@ -59,6 +97,7 @@ pub(super) fn security_status(app: &AppState) -> Security {
         encrypts_clients: tls.is_some_and(Tls::is_required),
         encrypts_peers: peers.encrypts_peers,
         secrets: peers.secrets,
+        untrusted_members: peers.untrusted_members,
         reload_error: peers.reload_error.or_else(|| tls?.reload_error().map(|error| error.to_string())),
         certificate_seconds_left: expiry
             .map(|expiry| expiry.as_secs() as i64 - app.keyspace.clock().now().as_secs() as i64),

@@ -548,7 +548,7 @@ fn leads(replication: &Replication) -> Option<u64> {
 }
 
 impl ClientPort for Port {
-    async fn stand_by(&mut self, _: Waiting) -> Result<SocketAddr, StartError> {
+    async fn stand_by(&mut self, _: &Flags, _: Waiting) -> Result<SocketAddr, StartError> {
         self.close().await;
         Ok((address(self.node), HTTP_PORT).into())
     }

@@ -24,7 +24,8 @@ impl Report<'_> {
             self.check_security_gaps(&nodes, evidence);
         } else if !nodes.is_empty() {
             self.add(
-                Code::OPEN_CLUSTER.note("the cluster is open: any host that can reach it can read and write", ADVICE),
+                Code::OPEN_CLUSTER
+                    .note("the cluster is open: any host in its allowed networks can read and write", ADVICE),
             );
         }
         self.check_rotation(&nodes);
@@ -88,10 +89,10 @@ impl Report<'_> {
         };
         let open_registries = evidence.registries.iter().filter(|view| view.is_open).map(|view| &*view.address);
         for (gap, names) in [
-            ("any host can join and read all data", without(|node| node.encrypts_peers)),
+            ("any host in the allowed networks can join and read all data", without(|node| node.encrypts_peers)),
             ("clients need no credentials", without(|node| node.authenticates)),
             ("clients may send passwords and values without TLS", without(|node| node.encrypts_clients)),
-            ("any host can register fake nodes", open_registries.collect()),
+            ("any host in the allowed networks can register fake nodes", open_registries.collect()),
         ] {
             if !names.is_empty() {
                 self.add(

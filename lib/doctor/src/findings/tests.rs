@@ -797,7 +797,7 @@ fn half_secured_clusters_and_old_certificates_are_reported() {
     (1..=3).for_each(|n| change(&mut open, n, |status| status.security = Security::default()));
     assert!(found(&open).iter().all(|(level, _)| *level == Level::Note));
     assert_eq!(warnings(closed.clone()), "");
-    assert!(warnings(Security { encrypts_peers: false, ..closed.clone() }).contains("any host can join"));
+    assert!(warnings(Security { encrypts_peers: false, ..closed.clone() }).contains("can join"));
     let expiring = Security { certificate_seconds_left: Some(100_000), ..closed };
     assert_eq!(warnings(expiring), "the certificate of n1 expires within 2 days");
 }

@@ -219,6 +219,11 @@ impl Tls {
         self.secret.as_ref()
     }
 
+    /// The host names and addresses of the server.
+    pub(crate) fn names(&self) -> &[String] {
+        &self.names
+    }
+
     /// Whether the secret requires credentials from every client.
     pub fn is_secret_enforced(&self) -> bool {
         self.secret.as_ref().is_some_and(|secret| secret.current().is_enforced())
@@ -233,6 +238,11 @@ impl Tls {
     /// Whether all clients must present a certificate.
     pub fn requires_client_certificate(&self) -> bool {
         self.needs_certificate
+    }
+
+    /// Whether a secret or `--tls-client-ca` keeps out clients without credentials.
+    pub fn needs_credentials(&self) -> bool {
+        self.needs_certificate || self.is_secret_enforced()
     }
 
     /// Returns the earliest expiry in the `--tls-cert` chain, or `None` if the server renews its own certificate.

@@ -44,6 +44,8 @@ const READ_AHEAD: u64 = 64 << 10;
 const MAX_EARLY_RESETS: usize = READ_AHEAD as usize / 8;
 /// Responses are sent in pieces of this size, and the stall timeout restarts after each piece.
 const SEND_PIECE_BYTES: usize = 64 << 10;
+/// How long the denial of a gRPC call waits for the call's first request.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handles one gRPC call. The future is dropped when the connection ends.
 pub type GrpcHandler =
@@ -86,6 +88,19 @@ pub(crate) fn is_grpc(request: &Request<RecvStream>) -> bool {
     let content_type = request.headers().get(http::header::CONTENT_TYPE);
     request.method() == http::Method::POST
         && content_type.is_some_and(|given| given.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Ends a gRPC call with the status `PermissionDenied`. `reason` must be printable ASCII without a percent sign.
+pub(crate) async fn deny_grpc_call(
+    request: Request<RecvStream>,
+    mut respond: SendResponse<Bytes>,
+    reason: String,
+) -> Result<(), h2::Error> {
+    // Go's client reports a bare EOF if a stream ends before it has sent its first request.
+    let _: Result<_, _> = timeout(FIRST_REQUEST_TIMEOUT, request.into_body().data()).await;
+    let head = http::Response::builder().header(http::header::CONTENT_TYPE, "application/grpc");
+    let head = head.header("grpc-status", 7).header("grpc-message", reason).body(());
+    respond.send_response(head.map_err(|_| Reason::INTERNAL_ERROR)?, true).map(drop)
 }
 
 /// Serves a connection. Once `stopping` completes, it accepts no more calls and returns after the last one.

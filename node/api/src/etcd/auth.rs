@@ -145,7 +145,7 @@ pub(super) async fn change_users_or_roles(call: &Call, method: Method, request: 
         }
         _ => UserChange::Enable(method == Method::AuthEnable),
     };
-    call.app.gate.change_users(&call.caller, vec![change], call.timeout).await.map_err(to_status)?;
+    crate::security::change_users(&call.app, &call.caller, vec![change], call.timeout).await.map_err(to_status)?;
     Ok(call.header_only_response())
 }
 

@@ -153,7 +153,14 @@ impl BoundSocket {
         let keyspace = app.keyspace.clone();
         let refusal = move || (!keyspace.has_caught_up()).then_some("this node has not caught up with a leader yet");
         let (add_headers, http2_refusal) = (Some(Arc::new(add_headers) as _), Some(Arc::new(refusal) as _));
-        let site = SiteConfig { add_headers, has_users: true, grpc, http2_refusal, ..site };
+        // Until this node has data, gossip tells whether its cluster has users.
+        let (keyspace, users) = (app.keyspace.clone(), app.keyspace.subscribe_users());
+        let needs_login = move || {
+            let is_enabled = users.borrow().enabled;
+            is_enabled || (!keyspace.has_applied_entries() && keyspace.any_member_has_auth_enabled())
+        };
+        let needs_login = Some(Arc::new(needs_login) as _);
+        let site = SiteConfig { add_headers, needs_login, has_users: true, grpc, http2_refusal, ..site };
         let (server, port) = muster_listener::serve(self.listener, limits, site, routes)?;
         app.report_budgets(port);
         let handle = server.handle();
@@ -174,7 +181,9 @@ impl BoundSocket {
         };
         let limits = Limits { workers: Some(1), connections_per_worker: 256, ..LIMITS };
         let http2_refusal = Some(Arc::new(|| Some("this node is not running")) as _);
-        let site = SiteConfig { http2_refusal, has_users: true, ..site };
+        // This server says no more than `/readyz`, and must not turn away for good the clients that have a login.
+        let needs_login = Some(Arc::new(|| true) as _);
+        let site = SiteConfig { http2_refusal, needs_login, has_users: true, ..site };
         let (server, _) = muster_listener::serve(self.listener, limits, site, routes)?;
         let handle = server.handle();
         runtime.spawn(server);

@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use muster_ring_core::Layout;
 use muster_store::integrity::salvage::wait_until_durable;
 use muster_store::log::LogRecord;
+use muster_store::model::auth::users::Users;
 use muster_store::model::{ClusterOperation, Command, Operation, Position, Write, settings};
 use muster_store::state::{StateEntry, StateSummary};
 use muster_store::storage::{StoppedReplica, Storage};
@@ -30,6 +31,9 @@ use crate::peers::tagged::Tagged;
 /// How many revisions a recovery skips: as many as a cluster assigns in eight hours at full speed. Lost writes may have
 /// used some of these revisions, and a revision must never identify two different writes.
 pub const SKIPPED_REVISIONS: u64 = 1_000_000_000;
+
+/// How much of the log [`read_pending_users`] holds in memory at once.
+const READ_BYTES: u64 = 1 << 20;
 
 /// A summary of the Raft log and the state on a stopped node's disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -145,6 +149,29 @@ pub(super) fn read_pending_settings(storage: &Storage) -> Option<BTreeMap<String
         }
     }
     Some(settings)
+}
+
+/// Returns the users as they will be once the whole log is applied. Stops at an entry that cannot be read, which the
+/// replay reports. Blocks.
+pub fn read_pending_users(storage: &Storage) -> Users {
+    let mut users = Users::clone(&storage.state().subscribe_users().borrow());
+    let mut next = storage.state().applied().map_or(0, |applied| applied.index + 1);
+    let end = storage.log().bounds().last.map_or(0, |last| last.index + 1);
+    while next < end
+        && let Ok(records) = storage.log().read(next, end, READ_BYTES)
+        && let Some(last) = records.last()
+    {
+        next = last.position.index + 1;
+        for record in &records {
+            let Ok(Payload::Normal(batch)) = postcard::from_bytes::<Payload>(&record.payload) else { continue };
+            for write in batch.writes.iter() {
+                if let Command::Cluster(ClusterOperation::ChangeUsers(changes)) = &write.command {
+                    users = users.clone().apply_changes(changes).unwrap_or(users);
+                }
+            }
+        }
+    }
+    users
 }
 
 /// Returns whether the node `id` of `cluster` runs at `address`, and is allowed to vote. There is no timeout.

@@ -110,6 +110,7 @@ impl Reporter {
             all.push(warning);
         }
         all.extend(neighbors.into_values());
+        all.extend(self.peer_filter.condition());
         all.extend(self.replication.health.describe_flapping_links());
         for link in self.replication.health.broken_links() {
             if self.view.is_alive_in_gossip(link.to) {

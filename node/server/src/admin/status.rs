@@ -28,6 +28,7 @@ use crate::health::ClusterHealth;
 use crate::maintenance::archiver::Archiver;
 use crate::maintenance::healer::Healer;
 use crate::members::discovery::DiscoveryState;
+use crate::members::peer_filter::PeerFilter;
 use crate::members::peer_keys::PeerKeys;
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
@@ -51,6 +52,7 @@ pub struct Reporter {
     pub(crate) gossip: Cluster,
     /// The source of the keys that encrypt peer traffic: the file given by `--secret`.
     pub(crate) peer_keys: Option<PeerKeys>,
+    pub(crate) peer_filter: Arc<PeerFilter>,
     pub(crate) registries: Option<watch::Receiver<DiscoveryState>>,
     /// A human-readable reason why this node has not joined a cluster yet.
     pub(crate) join_wait_reason: watch::Receiver<Option<Waiting>>,
@@ -308,6 +310,7 @@ impl Reporter {
             encrypts_peers: !keys.accepts_plaintext(),
             secrets: if file.is_some() { keys.entry_names() } else { Vec::new() },
             reload_error: file.and_then(PeerKeys::reload_error).map(|error| error.to_string()),
+            untrusted_members: self.peer_filter.describe_excluded_members(true),
             ..Security::default()
         }
     }

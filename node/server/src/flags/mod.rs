@@ -5,10 +5,11 @@
 
 mod archive;
 mod commands;
+mod listen;
 mod value;
 
 use std::ffi::OsString;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,10 +19,11 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 pub use commands::{NodeCommand, Recover, Rejoin, Restore};
 pub(crate) use commands::{StoreFlags, Verify};
+pub(crate) use listen::DataFacts;
 use muster_api::quantity::{Size, Span};
 use muster_common::flags::parse_positive_count;
 use muster_common::logging::LogFormat;
-use muster_listener::TlsFlags;
+use muster_listener::{AllowedNetworks, TlsFlags};
 use muster_store::memory;
 use muster_store::model::settings;
 use value::ListenAddress;
@@ -37,8 +39,8 @@ Usage: muster-node [OPTIONS] [COMMAND]
 
 Common options:
       --data-dir <DIR>          Where to store the data [default: ./muster-data]
-      --http <ADDR>             Address for clients [default: 0.0.0.0:8050]
-      --peer <ADDR>             Address for other nodes [default: 0.0.0.0:8051]
+      --http <ADDR>             Address for clients, on port 8050 by default
+      --peer <ADDR>             Address for other nodes, on port 8051 by default
   -r, --registry-address <URL>  Find the other nodes through this registry
       --join <HOST:PORT,...>    Or find them at these addresses
       --bootstrap-expect <N>    Wait for N nodes before creating the cluster
@@ -49,7 +51,7 @@ Common options:
 
 Offline commands: recover, rejoin, unfence, restore, check, verify, archive
 
-Without options, the node runs as a cluster of one.
+Without options, the node runs as a cluster of one, for this machine only.
 Run `muster-node --help` for all options and their environment variables.
 ";
 
@@ -69,20 +71,18 @@ pub struct Flags {
 
     /// Address to listen on for clients.
     ///
-    /// All interfaces by default, so that containers and other hosts can connect. Port 0 picks a free port and
-    /// remembers it in the data directory. On a loopback address, the node accepts only requests for localhost, IP
-    /// addresses, and the host names in this flag and in --advertise.
-    #[arg(long, env = "MUSTER_HTTP", value_name = "ADDR", default_value = "0.0.0.0:8050",
-          value_parser = value::parse_listen_address)]
-    pub http: ListenAddress,
+    /// By default 0.0.0.0:8050, but 127.0.0.1:8050 for a lone node that needs no credentials. A node is lone if it has no
+    /// --secret, --registry-address, --join, --peer or --advertise, and no members on other machines. Port 0 picks a
+    /// free port and remembers it in the data directory.
+    #[arg(long, env = "MUSTER_HTTP", value_name = "ADDR", value_parser = value::parse_listen_address)]
+    pub(crate) http: Option<ListenAddress>,
 
     /// Address to listen on for other nodes.
     ///
-    /// Gossip uses UDP and replication uses TCP. By default port 8051 on all interfaces, even if --http is a loopback
-    /// address. Port 0 works as for --http.
-    #[arg(long, env = "MUSTER_PEER", value_name = "ADDR", default_value = "0.0.0.0:8051",
-          value_parser = value::parse_bind_address)]
-    pub(crate) peer: SocketAddr,
+    /// Gossip uses UDP and replication uses TCP. By default 0.0.0.0:8051. A lone node uses the host of --http instead,
+    /// or 127.0.0.1 if its clients need credentials and it has no --allowed-networks. Port 0 works as for --http.
+    #[arg(long, env = "MUSTER_PEER", value_name = "ADDR", value_parser = value::parse_bind_address)]
+    pub(crate) peer: Option<SocketAddr>,
 
     /// Peer addresses of members, to form or join a cluster without a registry.
     ///
@@ -128,10 +128,21 @@ pub struct Flags {
     #[arg(help_heading = "Network")]
     pub(crate) advertise: Option<String>,
 
-    /// Host names that requests may use.
+    /// Make 0.0.0.0:8050 the default of --http even for a lone node.
     ///
-    /// These are accepted in addition to the names described for --http, and all other names are rejected, which
-    /// protects against DNS rebinding. None by default: a node that is not on loopback then accepts every name.
+    /// The images set this, because a container's loopback address cannot be published. Off by default.
+    #[arg(long, env = "MUSTER_LISTEN_ALL")]
+    #[arg(help_heading = "Network")]
+    pub(crate) listen_all: bool,
+
+    /// The networks that a port serves if it needs no credentials.
+    #[command(flatten, next_help_heading = "Network")]
+    pub allowed_networks: AllowedNetworks,
+
+    /// Host names that requests may use, besides localhost, IP addresses and the names in --http and --advertise.
+    ///
+    /// This protects against DNS rebinding. By default, an open node that is not on loopback also accepts names without
+    /// a dot, and those below .localhost, .local, .internal and .svc.
     #[arg(long, env = "MUSTER_ALLOWED_HOSTS", value_name = "NAME", value_delimiter = ',',
           value_parser = muster_listener::parse_host_name)]
     #[arg(help_heading = "Network")]
@@ -161,7 +172,7 @@ pub struct Flags {
 
     /// Start a previously secured node without --secret.
     ///
-    /// Any host that can reach --peer can then copy all data. Off by default, so that a forgotten flag cannot expose a
+    /// Any host in --allowed-networks can then copy all data. Off by default, so that a forgotten flag cannot expose a
     /// secured cluster.
     #[arg(long, env = "MUSTER_ALLOW_INSECURE")]
     #[arg(help_heading = "Security")]
@@ -345,6 +356,10 @@ pub struct Flags {
     /// A command to run instead of the server.
     #[command(subcommand)]
     pub command: Option<NodeCommand>,
+
+    /// What the defaults of `--http` and `--peer` depend on, besides other flags. The supervisor fills it in.
+    #[arg(skip)]
+    pub(crate) data: DataFacts,
 }
 
 /// Parses the flags of this process. Exits with status 2 if they are invalid.
@@ -392,35 +407,9 @@ impl Flags {
         self.bootstrap_expect.map_or(1, NonZeroU32::get)
     }
 
-    /// The host names by which clients reach this node.
-    pub fn client_host_names(&self) -> Vec<String> {
-        [Some(&self.http.host), self.advertise.as_ref()].into_iter().flatten().cloned().collect()
-    }
-
-    /// Returns the client address as `name:port` if `--advertise` is a host name. Clients should use that name, because
-    /// certificates are issued for it.
-    ///
-    /// The name resolves to the node's peer address, so this returns `None` if the client port is not reachable at that
-    /// address.
-    pub(crate) fn advertised_http_address(&self, port: u16) -> Option<String> {
-        let name = self.advertise.as_ref().filter(|host| host.parse::<IpAddr>().is_err())?;
-        let http = self.http.address.ip();
-        let peer = self.peer.ip();
-        let shares_network = http.is_unspecified() || http == peer || (peer.is_unspecified() && !http.is_loopback());
-        shares_network.then(|| format!("{name}:{port}"))
-    }
-
     /// Returns an error message if some flags contradict each other.
     fn find_conflicting_flags(&self) -> Option<String> {
-        let Self {
-            heartbeat,
-            election_timeout,
-            max_value_size,
-            snapshot_every,
-            http: ListenAddress { address: http, .. },
-            peer,
-            ..
-        } = self;
+        let Self { heartbeat, election_timeout, max_value_size, snapshot_every, .. } = self;
         if self.archive.restore_if_empty && self.archive.location.is_none() {
             return Some("--restore-if-empty needs --archive".to_owned());
         }
@@ -449,6 +438,7 @@ impl Flags {
                  need a snapshot; raise --snapshot-every or lower --max-value-size"
             ));
         }
+        let (http, peer) = (self.http_address(), self.peer_address());
         let same_host = http.ip() == peer.ip() || http.ip().is_unspecified() || peer.ip().is_unspecified();
         if http.port() != 0 && http.port() == peer.port() && same_host {
             return Some(format!(
@@ -464,7 +454,7 @@ mod tests {
     use super::*;
     use muster_replication::timeouts::Timeouts;
 
-    fn run(args: &[&str]) -> Result<Flags, String> {
+    pub(super) fn run(args: &[&str]) -> Result<Flags, String> {
         let args = std::iter::once(&"muster-node").chain(args).map(OsString::from);
         try_parse(args).map_err(|error| error.to_string())
     }
@@ -472,8 +462,6 @@ mod tests {
     #[test]
     fn the_defaults_are_the_documented_ones() {
         let flags = run(&[]).unwrap();
-        assert_eq!(flags.http.address, "0.0.0.0:8050".parse().unwrap());
-        assert_eq!(flags.peer, "0.0.0.0:8051".parse().unwrap());
         assert_eq!(flags.cluster, "muster");
         assert_eq!(flags.data_dir, PathBuf::from("./muster-data"));
         assert_eq!((flags.voters.get(), flags.bootstrap_expect, flags.priority), (5, None, 0));
@@ -481,26 +469,6 @@ mod tests {
         assert_eq!(Timeouts { heartbeat: flags.heartbeat.0, election: flags.election_timeout.0 }, Timeouts::DEFAULT);
         assert_eq!((flags.max_value_size, flags.max_txn_ops, flags.cache_size.0), (None, None, 64 << 20));
         assert!(!flags.name.is_empty() && flags.registry_address.is_empty() && flags.join.is_empty());
-    }
-
-    #[test]
-    fn the_host_names_of_a_node_are_those_in_its_flags() {
-        let flags = run(&["--http", "localhost:8050", "--advertise", "n1.example"]).unwrap();
-        assert_eq!(flags.client_host_names(), ["localhost", "n1.example"]);
-    }
-
-    #[test]
-    fn clients_get_the_advertised_name_if_it_leads_to_their_port() {
-        for (http, peer, expected) in [
-            ("0.0.0.0:1", "10.0.0.1:2", Some("db1:1")),
-            ("10.0.0.1:1", "0.0.0.0:2", Some("db1:1")),
-            ("10.0.0.1:1", "10.0.0.1:2", Some("db1:1")),
-            ("10.0.0.1:1", "10.9.9.1:2", None),
-            ("127.0.0.1:1", "0.0.0.0:2", None),
-        ] {
-            let flags = run(&["--http", http, "--peer", peer, "--advertise", "db1"]).unwrap();
-            assert_eq!(flags.advertised_http_address(1).as_deref(), expected, "{http} and {peer}");
-        }
     }
 
     #[test]
@@ -528,6 +496,7 @@ mod tests {
             (&["--zone", "a "], "invalid zone"),
             (&["--http", "8050"], "host:port"),
             (&["--http", "127.0.0.1:8051", "--peer", "0.0.0.0:8051"], "same TCP port"),
+            (&["--allowed-networks", "lan"], "10.0.0.0/24"),
             (&["--join", "somewhere"], "host:port"),
             (&["--join", "a:0"], "host:port"),
             (&["-ra", "registry:8080"], "http://"),

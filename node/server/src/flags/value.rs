@@ -11,11 +11,11 @@ const MAX_NAME: usize = 64;
 
 /// The address on which the node listens for clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListenAddress {
+pub(crate) struct ListenAddress {
     /// The address to bind.
-    pub address: SocketAddr,
+    pub(super) address: SocketAddr,
     /// The host as it was given, which may be a name.
-    pub(crate) host: String,
+    pub(super) host: String,
 }
 
 /// Parses a listen address and keeps the host as it was written.

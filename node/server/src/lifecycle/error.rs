@@ -1,7 +1,7 @@
 //! The errors that stop a node from starting or running.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
@@ -20,6 +20,7 @@ use crate::maintenance::healer::rebuild::{DiskFault, RebuildCause};
 use crate::members::address::ResolveError;
 use crate::members::gossip::GossipError;
 use crate::members::incarnation::IncarnationError;
+use crate::members::peer_filter::{NETWORKS_ADVICE, USERS_ADVICE};
 use crate::offline::recovery::RecoveryError;
 use crate::offline::restore;
 
@@ -90,6 +91,18 @@ pub enum StartError {
     /// The security flags, or the files that they name, cannot be used.
     #[error(transparent)]
     Security(#[from] SecurityError),
+    /// The node would not talk to the member at this address.
+    #[error(
+        "this node has a member at {0}, but without a secret it talks only to its allowed networks, which are the \
+         private ones by default; nothing was changed. {NETWORKS_ADVICE}"
+    )]
+    MemberNotAllowed(IpAddr),
+    /// The node would not talk to the member at this address, because authentication is enabled.
+    #[error(
+        "this node has a member at {0}, but with users and no secret it trusts no network, because any host that joins \
+         gets all data. {USERS_ADVICE}"
+    )]
+    UsersWithoutSecret(IpAddr),
     /// The data directory belongs to etcd.
     #[error("{0} is an etcd data directory, which Muster cannot read. {advice}", advice = restore::ETCD_ADVICE)]
     EtcdData(PathBuf),

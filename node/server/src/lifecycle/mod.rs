@@ -9,6 +9,7 @@
 
 mod crashes;
 mod error;
+mod exposure;
 pub(crate) mod joining;
 pub mod parts;
 mod rebuild;

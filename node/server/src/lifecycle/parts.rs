@@ -109,6 +109,7 @@ impl NodeParts {
         let replication =
             Replication::start(options, storage.clone(), peers, storage.subscribe_cluster_id(), members).await;
         let replication = replication.map_err(|error| StartError::from(error).with_known_corruption(&storage))?;
+        context.peer_filter.set_view(&replication.view);
         let keyspace = Arc::new(Keyspace::new(&replication, &storage));
         let ring = Ring::start(&replication, keyspace.clone(), storage.clone(), &context, gossip.members.clone());
         let metadata = gossip.own_metadata.clone();
@@ -136,6 +137,7 @@ impl NodeParts {
             member_list: gossip.members.clone(),
             gossip: gossip.cluster.clone(),
             peer_keys: context.peer_keys.clone(),
+            peer_filter: context.peer_filter.clone(),
             registries: context.discovery.as_ref().map(Discovery::subscribe_state),
             join_wait_reason: waiting,
             connectivity: connectivity.subscribe(),
@@ -383,10 +385,10 @@ mod tests {
             reserve_bytes: 0,
             ..StorageOptions::default()
         };
-        let identity = Arc::new(Identity::open(&flags.data_dir, false).unwrap().into());
+        let identity = Identity::open(&flags.data_dir, false).unwrap();
         let storage = Arc::new(Storage::open(&flags.data_dir, &options).unwrap());
-        let (sockets, http_at) = (port::bind(flags.peer).await.unwrap(), flags.http.address);
-        let context = NodeContext { flags: flags.into(), identity, discovery: None, peer_keys: None, mode: Mode::New };
+        let (sockets, http_at) = (port::bind(flags.peer_address()).await.unwrap(), flags.http_address());
+        let context = NodeContext::alone(flags, identity, &storage, Mode::New);
         NodeParts::start(context, storage, Some(sockets), http_at).await.unwrap()
     }
 

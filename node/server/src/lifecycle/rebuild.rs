@@ -75,7 +75,7 @@ impl<'a> Applicant<'a> {
         let describe = |refusal: &RebuildRefusal| {
             WaitKind::Rebuild.because(format!("this node has corrupt data, and cannot rebuild itself yet: {refusal}"))
         };
-        port.stand_by(describe(&RebuildRefusal::NoLeader)).await?;
+        port.stand_by(self.flags, describe(&RebuildRefusal::NoLeader)).await?;
         let keys = self.peer_keys.map(PeerKeys::current).unwrap_or_default();
         let peers = Peers::without_members(
             &self.flags.cluster,
@@ -108,7 +108,7 @@ impl<'a> Applicant<'a> {
             if matches!(refusal, RebuildRefusal::TurnedOff | RebuildRefusal::NotAMember) {
                 return Ok(false);
             }
-            port.stand_by(describe(&refusal)).await?;
+            port.stand_by(self.flags, describe(&refusal)).await?;
             sleep(RETRY_DELAY).await;
         }
     }

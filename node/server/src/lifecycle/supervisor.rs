@@ -12,7 +12,8 @@
 //! - The supervisor keeps the data directory's lock and state, the client port and the stop requests in every phase.
 //! - It uses neither HTTP nor signals itself, so the simulation runs it too.
 
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,13 +35,14 @@ use tokio::sync::mpsc;
 
 use super::parts::{LifecycleEvent, NodeParts, RebuildCause};
 use super::rebuild::Applicant;
-use super::{StartError, crashes};
+use super::{StartError, crashes, exposure};
 use crate::admin::events;
 use crate::admin::readiness::{WaitKind, Waiting};
 use crate::flags::Flags;
 use crate::maintenance::archiver::Archiver;
 use crate::members::context::{Mode, NodeContext};
 use crate::members::discovery::Discovery;
+use crate::members::peer_filter::{self, PeerFilter};
 use crate::members::peer_keys::PeerKeys;
 use crate::offline::recovery;
 
@@ -51,9 +53,13 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The port on which clients and probes reach the node.
 pub trait ClientPort {
-    /// Responds to probes with `waiting`, and refuses all other requests. Binds the port if necessary, and returns its
-    /// address. Afterwards, no request uses the node that was served before.
-    fn stand_by(&mut self, waiting: Waiting) -> impl Future<Output = Result<SocketAddr, StartError>> + Send;
+    /// Responds to probes with `waiting`, and refuses all other requests. Binds the port to `--http` if necessary,
+    /// and returns its address. Afterwards, no request uses the node that was served before.
+    fn stand_by(
+        &mut self,
+        flags: &Flags,
+        waiting: Waiting,
+    ) -> impl Future<Output = Result<SocketAddr, StartError>> + Send;
 
     /// Passes all requests to a running node.
     fn serve(&mut self, parts: &Arc<NodeParts>) -> impl Future<Output = Result<(), StartError>> + Send;
@@ -128,8 +134,12 @@ impl<P: ClientPort> Supervisor<P> {
             }
         };
         // If the port cannot be bound, a later step reports that. An error of the data directory says more, because the
-        // usual cause is that the same node is already running.
-        let _: Result<_, _> = self.port.stand_by(WaitKind::Starting.because("opening the data directory")).await;
+        // usual cause is that the same node is already running. The port of a lone node opens later, because its address
+        // depends on the data.
+        if self.dir.is_some() || !self.flags.defaults_to_loopback() {
+            let _: Result<_, _> =
+                self.port.stand_by(&self.flags, WaitKind::Starting.because("opening the data directory")).await;
+        }
         let dir = self.lock_data_dir(command)?;
         let end = tokio::select! {
             end = Box::pin(self.handle_event(&dir, event, command)) => end?,
@@ -164,7 +174,14 @@ impl<P: ClientPort> Supervisor<P> {
             };
             closed.map_err(|_| StartError::StillOpen(dir.path().to_owned()))?;
         }
-        let (_, action) = command.admit(dir.path())?;
+        let (state, action) = command.admit(dir.path())?;
+        let is_start = matches!(event, LifecycleEvent::Started);
+        let has_peers = !matches!(state, DirState::Left | DirState::Isolated);
+        let members = if has_peers { peer_filter::read_recorded_members(dir.path()) } else { BTreeSet::new() };
+        if is_start {
+            exposure::check_members_are_allowed(&self.flags, self.peer_keys.as_ref(), &members)?;
+        }
+        self.flags.data.has_remote_members = members.iter().any(|address| !address.is_loopback());
         match (action, event) {
             (Action::Proceed, _) => {}
             (Action::AskForRebuild, LifecycleEvent::CorruptionFound(cause, error))
@@ -184,22 +201,34 @@ impl<P: ClientPort> Supervisor<P> {
             (Action::FinishQuarantine, _) => quarantine::finish_quarantine(dir.path()).map_err(failed)?,
             (Action::FinishRecovery, _) => recovery::finish_interrupted_recovery(dir)?,
         }
-        self.open_and_serve(dir).await.or_else(|error| match error.rebuild_cause() {
+        self.open_and_serve(dir, members, is_start).await.or_else(|error| match error.rebuild_cause() {
             Some(cause) => Ok(LifecycleEvent::CorruptionFound(cause, error.into())),
             None => Err(error),
         })
     }
 
-    /// Opens the data and the peer port, starts the node's parts, and serves clients until the node stops.
-    async fn open_and_serve(&mut self, dir: &LockedDir) -> Result<LifecycleEvent, StartError> {
+    /// Opens the data and the peer port, starts the node's parts, and serves clients until the node stops. `is_start`
+    /// is false for a restart within the process.
+    async fn open_and_serve(
+        &mut self,
+        dir: &LockedDir,
+        members: BTreeSet<IpAddr>,
+        is_start: bool,
+    ) -> Result<LifecycleEvent, StartError> {
         crashes::record_start(dir.path());
         let (mut identity, storage, mode) = self.open_data(dir)?;
         logging::set_node_id(identity.id());
         logging::set_cluster_id(storage.cluster_id());
         self.refuse_security_downgrade()?;
+        let peer_filter =
+            PeerFilter::new(&self.flags.allowed_networks, self.peer_keys.as_ref(), &storage, &mode, members);
+        if is_start && let Some(member) = peer_filter.find_excluded_recorded_member() {
+            return Err(StartError::UsersWithoutSecret(member));
+        }
+        self.flags.data.has_users = peer_filter.has_users();
 
         let starting = WaitKind::Starting.because("finding this node's address, and replaying the log");
-        let http_at = self.port.stand_by(starting).await?;
+        let http_at = self.port.stand_by(&self.flags, starting).await?;
         let (sockets, peer_at, discovery) = match mode {
             Mode::Isolated => {
                 info!(
@@ -208,7 +237,7 @@ impl<P: ClientPort> Supervisor<P> {
                 (None, None, None)
             }
             Mode::New | Mode::Rejoining | Mode::Restored(_) | Mode::Member => {
-                let peer_at = with_saved_port(self.flags.peer, || identity.ports().1);
+                let peer_at = with_saved_port(self.flags.peer_address(), || identity.ports().1);
                 let sockets = port::bind(peer_at).await.map_err(StartError::from_bind(peer_at, "--peer"))?;
                 let peer_at = sockets.1.local_addr()?;
                 (Some(sockets), Some(peer_at), self.start_discovery(&identity, &storage, &mode, (http_at, peer_at))?)
@@ -217,7 +246,8 @@ impl<P: ClientPort> Supervisor<P> {
         identity.set_ports(http_at.port(), peer_at.map(|at| at.port()))?;
 
         let (flags, peer_keys) = (Arc::new(self.flags.clone()), self.peer_keys.clone());
-        let context = NodeContext { flags, identity: Arc::new(identity.into()), discovery, peer_keys, mode };
+        let (identity, peer_filter) = (Arc::new(identity.into()), Arc::new(peer_filter));
+        let context = NodeContext { flags, identity, discovery, peer_keys, peer_filter, mode };
         let starting = NodeParts::start(context, storage.clone(), sockets, http_at);
         let parts = match self.stop_requests.unless_stopped(starting).await {
             None => return Ok(LifecycleEvent::Stopped),
@@ -309,7 +339,8 @@ impl<P: ClientPort> Supervisor<P> {
                 self.port.close().await;
             } else {
                 // The next run tries again, and reports the error.
-                let _: Result<_, _> = self.port.stand_by(WaitKind::Starting.because("the node is restarting")).await;
+                let _: Result<_, _> =
+                    self.port.stand_by(&self.flags, WaitKind::Starting.because("the node is restarting")).await;
             }
             parts.keyspace.wait_for_lock_cleanups().await;
             match (&parts.context.discovery, end) {
@@ -349,7 +380,7 @@ impl<P: ClientPort> Supervisor<P> {
             disk.needed_bytes >> 20
         );
         error!(event = "disk_full", free_bytes = disk.free_bytes, needed_bytes = disk.needed_bytes; "{why}");
-        self.port.stand_by(WaitKind::DiskSpace.because(why)).await?;
+        self.port.stand_by(&self.flags, WaitKind::DiskSpace.because(why)).await?;
         let has_space = self.stop_requests.unless_stopped(storage.wait_for_space()).await;
         Ok(has_space.map_or(LifecycleEvent::Stopped, |()| LifecycleEvent::DiskRecovered))
     }
@@ -363,7 +394,7 @@ impl<P: ClientPort> Supervisor<P> {
             "this node has permanently left its cluster, and its data is no longer used; to reuse the machine, start \
              the node with another --data-dir or move {dir} away (for a container, use another volume)"
         );
-        self.port.stand_by(WaitKind::Left.because(&why)).await?;
+        self.port.stand_by(&self.flags, WaitKind::Left.because(&why)).await?;
         warn!(event = "removed", path:% = dir; "{why}");
         self.stop_requests.unless_stopped(std::future::pending::<()>()).await;
         Ok(LifecycleEvent::Stopped)
@@ -446,20 +477,8 @@ impl<P: ClientPort> Supervisor<P> {
     fn log_start(&self, parts: &NodeParts, http_at: SocketAddr, peer_at: Option<SocketAddr>) {
         info!(event = "started"; "this node started, with release {}", env!("CARGO_PKG_VERSION"));
         let ready = format!("ready: {} ({}) serves clients on {http_at}", self.flags.name, parts.id);
+        exposure::log_who_gets_in(&parts.context, http_at, peer_at);
         let Some(peer_at) = peer_at else { return info!(event = "ready", address:% = http_at; "{ready}") };
-        let keys = self.peer_keys.as_ref().map(PeerKeys::current).unwrap_or_default();
-        if keys.has_no_keys() && !peer_at.ip().is_loopback() {
-            warn!(
-                event = "insecure", address:% = peer_at;
-                "peer traffic is not encrypted or authenticated: any host that can reach {peer_at} can read and write \
-                 all data; --secret prevents that"
-            );
-        } else if keys.accepts_plaintext() && !keys.has_no_keys() {
-            info!(
-                event = "insecure", address:% = peer_at;
-                "peers without a key are accepted at {peer_at} until `muster secret rotate` has secured the cluster"
-            );
-        }
         let has_cluster = parts.replication.view.cluster_id().is_some();
         let state = if has_cluster { "" } else { " (but it has not joined a cluster yet)" };
         info!(event = "ready", address:% = http_at; "{ready} and peers on {peer_at}{state}");
@@ -526,7 +545,7 @@ mod tests {
     struct NoPort;
 
     impl ClientPort for NoPort {
-        async fn stand_by(&mut self, _: Waiting) -> Result<SocketAddr, StartError> {
+        async fn stand_by(&mut self, _: &Flags, _: Waiting) -> Result<SocketAddr, StartError> {
             Err(std::io::Error::other("no port").into())
         }
 

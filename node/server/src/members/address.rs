@@ -111,7 +111,7 @@ impl NodeContext {
 
     /// Whether this node may choose its address, because no flag sets it.
     pub(crate) fn may_choose_address(&self) -> bool {
-        self.flags.advertise.is_none() && self.flags.peer.ip().is_unspecified()
+        self.flags.advertise.is_none() && self.flags.peer_address().ip().is_unspecified()
     }
 
     /// Returns the external address of the last run, if this node still has the same local address.
@@ -143,6 +143,10 @@ impl NodeContext {
     pub(crate) fn advertised_client_address(&self, at: SocketAddr, host: IpAddr) -> String {
         match self.flags.advertised_http_address(at.port()) {
             Some(named) => named,
+            // The peer port of a lone node with users is on loopback, but its clients may be elsewhere.
+            None if at.ip().is_unspecified() && host.is_loopback() && self.flags.is_lone() => {
+                SocketAddr::new(route::source_ip_towards(DEFAULT_ROUTE_PROBE).unwrap_or(host), at.port()).to_string()
+            }
             None if at.ip().is_unspecified() => SocketAddr::new(host, at.port()).to_string(),
             None => at.to_string(),
         }

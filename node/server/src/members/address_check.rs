@@ -118,6 +118,7 @@ pub(crate) fn describe_open_error(error: &OpenError) -> String {
     match error {
         OpenError::WrongMember { .. } => "another node responds there".to_owned(),
         OpenError::ConnectionRefused { .. } => "connection refused".to_owned(),
+        OpenError::NotAllowed { .. } => "the address is outside the caller's allowed networks".to_owned(),
         OpenError::TimedOut { .. } => "timed out".to_owned(),
         OpenError::Closed { .. } => "closed without a response".to_owned(),
         OpenError::Unreachable { source, .. } => source.kind().to_string(),

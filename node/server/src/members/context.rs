@@ -7,9 +7,11 @@ use muster_cluster::keyring::Keyring;
 use muster_cluster::world::spawn_blocking;
 use muster_store::datadir::identity::Identity;
 use muster_store::datadir::restored::RestoredData;
+use muster_store::storage::Storage;
 use parking_lot::Mutex;
 
 use super::discovery::Discovery;
+use super::peer_filter::PeerFilter;
 use super::peer_keys::PeerKeys;
 use crate::flags::Flags;
 
@@ -24,6 +26,8 @@ pub struct NodeContext {
     pub discovery: Option<Discovery>,
     /// The source of the keys that encrypt peer traffic: the file given by `--secret`.
     pub peer_keys: Option<PeerKeys>,
+    /// Decides which addresses the peer port talks to.
+    pub(crate) peer_filter: Arc<PeerFilter>,
     /// Decides which parts are built.
     pub mode: Mode,
 }
@@ -47,6 +51,13 @@ pub enum Mode {
 }
 
 impl NodeContext {
+    /// Creates the context of a node without registries, a secret or recorded members, for tests.
+    pub fn alone(flags: Flags, identity: Identity, storage: &Storage, mode: Mode) -> Self {
+        let peer_filter = Arc::new(PeerFilter::new(&flags.allowed_networks, None, storage, &mode, BTreeSet::new()));
+        let (flags, identity) = (Arc::new(flags), Arc::new(identity.into()));
+        Self { flags, identity, discovery: None, peer_keys: None, peer_filter, mode }
+    }
+
     pub(crate) fn restored(&self) -> Option<&RestoredData> {
         if let Mode::Restored(restored) = &self.mode { Some(restored) } else { None }
     }

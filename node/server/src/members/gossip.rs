@@ -104,6 +104,8 @@ impl Gossip {
             let [own, other] = [own, other].map(|bytes| NodeMetadata::decode(bytes).unwrap_or_default());
             own.affiliation_with(&other)
         });
+        let filter = context.peer_filter.clone();
+        options.allows_address = Arc::new(move |address| filter.allows(address));
         options.seeds = context.seed_addresses().await;
         if let Some(file) = &context.peer_keys {
             options.keys = file.current();
@@ -202,6 +204,7 @@ pub(crate) fn collect_gossip_counters(metrics: &Metrics, into: &mut MetricsPage)
             ("malformed", swim.malformed),
             ("damaged", swim.corrupt + metrics.streams_corrupt),
             ("other_cluster", swim.foreign_cluster + metrics.refused_other_cluster),
+            ("address", metrics.refused_address),
             ("unsealed", swim.unsealed + metrics.streams_unsealed),
             ("unknown_key", swim.unknown_keys + metrics.streams_unknown_key),
             ("bad_seal", swim.bad_seals + metrics.streams_bad_seal),

@@ -6,5 +6,6 @@ pub mod context;
 pub(crate) mod discovery;
 pub(crate) mod gossip;
 pub(crate) mod incarnation;
+pub mod peer_filter;
 pub mod peer_keys;
 pub(crate) mod route;

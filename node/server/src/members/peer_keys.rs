@@ -38,6 +38,11 @@ impl PeerKeys {
         self.0.current().keyring().clone()
     }
 
+    /// Whether peers without a key are refused. That is not so yet while an open cluster is being secured.
+    pub(crate) fn is_enforced(&self) -> bool {
+        self.0.current().is_enforced()
+    }
+
     /// Returns why the file cannot be reloaded at the moment, if there is a reason.
     pub(crate) fn reload_error(&self) -> Option<ReloadError> {
         self.0.reload_error()

@@ -70,7 +70,7 @@ struct IdentityFile {
     peers: Vec<String>,
 }
 
-/// An operator's statement that one cluster replaces others, as a node of that cluster has reported it.
+/// Why a node is fenced: an operator has stated that one cluster replaces others, as a node of that cluster has reported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Takeover {
     /// The cluster that has taken over.
@@ -408,6 +408,16 @@ impl Identity {
     /// Saves the addresses of live members, for a restart without a registry.
     pub fn set_peer_addresses(&mut self, peers: Vec<String>) -> Result<(), IdentityError> {
         self.update_and_save(|content| content.peers = peers)
+    }
+
+    /// Returns the addresses of the other voters, and of the members that were recently alive.
+    pub fn member_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        self.content.voters.values().copied().chain(self.content.peers.iter().flat_map(|peer| peer.parse()))
+    }
+
+    /// Whether this node was the only voter when it last ran.
+    pub fn is_only_voter(&self) -> bool {
+        self.content.is_only_voter
     }
 
     /// Whether the cluster had other voters when this node last ran, as far as this file can tell.

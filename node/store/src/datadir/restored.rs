@@ -43,6 +43,9 @@ pub struct RestoredData {
     pub cluster_id: Option<Uuid>,
     /// Whether the data comes from an archive without encryption, and no operator has vouched for it.
     pub is_unauthenticated: bool,
+    /// Whether authentication is enabled in the data.
+    #[serde(default)]
+    pub has_users: bool,
 }
 
 impl RestoredData {

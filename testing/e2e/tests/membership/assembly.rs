@@ -363,7 +363,7 @@ async fn a_bootstrap_node_with_two_networks_is_found() {
         ip(&format!("-n {} {line}", net.namespace(0)));
     }
     let join = format!("{}:8051", net.address(0));
-    for (machine, args) in [vec![], vec!["--join".to_owned(), join]].into_iter().enumerate() {
+    for (machine, args) in [vec!["--listen-all".to_owned()], vec!["--join".to_owned(), join]].into_iter().enumerate() {
         let name = format!("n{}", machine + 1);
         let node = Node::new(&name, &cluster.directory(&name), args);
         cluster.nodes.push(node.on(net.namespace(machine), net.address(machine).into()));

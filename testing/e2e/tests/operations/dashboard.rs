@@ -349,3 +349,28 @@ async fn configuration_is_found_restored_and_saved_safely() {
     let siblings: serde_json::Value = cluster.http.get(node.url("/d/session?siblings=all")).ok().await.json();
     assert!((3_500_000..3_600_000).contains(&siblings["siblings"][0]["ttl_ms"].as_u64().unwrap()), "{siblings}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn a_page_with_a_rebound_name_cannot_use_a_node_on_all_addresses() {
+    let mut cluster = Plan::new(1).without_registry().lay();
+    cluster.nodes[0].set_http(([0; 4], 0).into());
+    cluster.nodes[0].moved(cluster.ip.into());
+    cluster.start_all().await;
+    cluster.client().put("k", "secret").await.unwrap();
+    let mut browser = Browser::with_flags(&[&format!("--host-resolver-rules=MAP * {}", cluster.nodes[0].http())]);
+
+    // A health check stands in for the page that the owner of the name served before it changed the address.
+    browser.open("http://evil.example:8050/livez");
+    browser.shows("body", "checks");
+    for options in ["{}", "{headers: {'Sec-Muster-Client': '1'}}", "{method: 'PUT', body: 'x'}"] {
+        assert_eq!(browser.evaluate(&format!("fetch('/kv/k', {options}).then(response => response.status)")), 403);
+    }
+    let with_header = "r = new XMLHttpRequest(); r.open('GET', '/backup', false); \
+        r.setRequestHeader('Sec-Muster-Client', '1'); r.send(); r.status";
+    assert_eq!(browser.evaluate(with_header), 403);
+
+    browser.open("http://n1:8050/livez");
+    browser.until("location.host === 'n1:8050'");
+    assert_eq!(browser.evaluate("fetch('/kv/k').then(response => response.text())"), "secret");
+}

@@ -2,6 +2,7 @@
 
 mod hostile;
 mod keys;
+mod networks;
 mod packets;
 mod revocation;
 mod roles;

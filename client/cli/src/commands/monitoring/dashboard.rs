@@ -101,7 +101,9 @@ impl Dashboard {
             }));
         };
         let serve = |listener| {
-            let site = SiteConfig { host_names: vec![host.clone()], ..SiteConfig::default() };
+            // The proxy's token is the login.
+            let needs_login = Some(Arc::new(|| true) as _);
+            let site = SiteConfig { host_names: vec![host.clone()], needs_login, ..SiteConfig::default() };
             muster_listener::serve(listener, LIMITS, site, routes.clone()).map(|(server, _)| server)
         };
         let servers = listeners.into_iter().map(serve).collect::<Result<Vec<_>, _>>()?;

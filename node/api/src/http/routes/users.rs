@@ -137,7 +137,7 @@ pub(super) async fn change_users_or_roles(
         }
         Change::Enable(enabled) => vec![UserChange::Enable(enabled)],
     };
-    app.gate.change_users(&caller, changes, timeout).await?;
+    security::change_users(app, &caller, changes, timeout).await?;
     Ok(response::ok_json(&UsersChanged { enabled: app.gate.is_auth_enabled() }))
 }
 

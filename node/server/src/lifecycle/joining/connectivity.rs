@@ -262,6 +262,8 @@ impl ClusterJoiner {
             let what = format!("{what}, which runs a release that cannot talk to this one");
             let advice = format!("{UPGRADE_ADVICE}. If that is done already, keep the old node stopped.");
             Outcome::Failed(Code::PEER_OUTDATED.warning(what, advice))
+        } else if failures.iter().any(|(_, error)| is_outside_allowed_networks(error)) {
+            Outcome::Failed(Code::PEER_UNREACHABLE.warning(what, NETWORK_ADVICE))
         } else if failures.iter().any(|(_, error)| suggests_mismatch(error)) {
             let secret =
                 if self.context.peer_keys.is_some() { "another secret" } else { "a secret, unlike this node," };
@@ -335,6 +337,10 @@ impl ClusterJoiner {
     fn advertised_address(&self) -> Option<SocketAddr> {
         Some(self.gossip.members.borrow().members.get(&self.gossip.cluster.id())?.peer)
     }
+}
+
+fn is_outside_allowed_networks(error: &OpenError) -> bool {
+    matches!(error, OpenError::NotAllowed { .. } | OpenError::Refused { reason: Refusal::Address, .. })
 }
 
 /// Whether a process listens, but rejects this node. A node does not respond to a peer without its secret.

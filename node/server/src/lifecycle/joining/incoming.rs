@@ -42,6 +42,7 @@ pub(super) async fn accept_peer_connections(services: PeerServices, mut incoming
     let mut limits = ConnectionLimits::default();
     while let Some(IncomingStream { kind, from, stream, .. }) = incoming.recv().await {
         let address = stream.address().ip();
+        services.context.peer_filter.record_source(from, address);
         let services = services.clone();
         let serving = tasks::spawn(async move {
             if let Err(error) = serve_peer_connection(services, from, kind, stream).await {

@@ -32,6 +32,7 @@ impl Running {
         let flags = Flags {
             allow_insecure: false,
             allowed_hosts: Vec::new(),
+            allowed_networks: Default::default(),
             http,
             data_dir: dir.to_owned(),
             lease: Duration::from_secs(2),

@@ -47,6 +47,7 @@ use self::bolt::Bolt;
 pub(super) use self::ring::adopt_ring_files;
 use crate::archive::ArchiveError;
 use crate::flags::{ArchiveLocation, Flags, Restore, Verify};
+use crate::members::peer_filter::USERS_ADVICE;
 use crate::members::peer_keys::PeerKeys;
 use crate::service::backup::{self, BackupHeader};
 use crate::signals;
@@ -177,24 +178,25 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
     let file = if how.file == Path::new("-") { Path::new("standard input") } else { &how.file };
     let check_purpose = || how.purpose.to_arg().map(drop).ok_or(RestoreError::NoPurpose);
     // Check the source as far as possible before touching the data directory.
-    let LoadedRestore { description, revision, .. } = if is_archive(&how.file) && !is_etcd_data_dir(&how.file) {
-        check_purpose()?;
-        let url = how.file.to_string_lossy();
-        let failed = |error| RestoreError::archive(&url, error);
-        let (location, secrets) = open_archive(&url, flags)?;
-        let plan = ArchivePlan::new(&location, &secrets, how).map_err(failed)?;
-        if plan.catalog.expects_encryption && !plan.branch.timeline.is_encrypted {
-            return Err(failed(ArchiveError::NeedsConsent(plan.branch.name)));
-        }
-        restore_into_data_dir(how, flags, file, |flags| plan.replay(flags, OnCorruption::FallBack).map_err(failed))?
-    } else {
-        let opened = open_restore_source(how).map_err(|source| RestoreError::File { file: file.into(), source })?;
-        if !matches!(opened.1, Source::Etcd(..)) {
+    let LoadedRestore { description, revision, data, is_secured } =
+        if is_archive(&how.file) && !is_etcd_data_dir(&how.file) {
             check_purpose()?;
-        }
-        restore_into_data_dir(how, flags, file, |_| Ok(opened))?
-    };
-    let next = if how.purpose.isolated {
+            let url = how.file.to_string_lossy();
+            let failed = |error| RestoreError::archive(&url, error);
+            let (location, secrets) = open_archive(&url, flags)?;
+            let plan = ArchivePlan::new(&location, &secrets, how).map_err(failed)?;
+            if plan.catalog.expects_encryption && !plan.branch.timeline.is_encrypted {
+                return Err(failed(ArchiveError::NeedsConsent(plan.branch.name)));
+            }
+            restore_into_data_dir(how, flags, file, |flags| plan.replay(flags, OnCorruption::FallBack).map_err(failed))?
+        } else {
+            let opened = open_restore_source(how).map_err(|source| RestoreError::File { file: file.into(), source })?;
+            if !matches!(opened.1, Source::Etcd(..)) {
+                check_purpose()?;
+            }
+            restore_into_data_dir(how, flags, file, |_| Ok(opened))?
+        };
+    let mut next = if how.purpose.isolated {
         describe_isolated_start(dir)
     } else if how.purpose.clone {
         "Start this node and then the others, with a registry or a --join list of their own, and without the --archive of \
@@ -206,6 +208,11 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
          have later writes."
             .to_owned()
     };
+    if data.has_users && !is_secured && flags.tls.secret.is_none() && !how.purpose.isolated {
+        next += &format!(
+            "\nThe data has users, so by default the node talks to no node on another machine. {USERS_ADVICE}."
+        );
+    }
     Ok(format!("Restored {}: {description}.\nThe store continues at revision {revision}.\n{next}\n", file.display()))
 }
 
@@ -450,8 +457,9 @@ fn load_source(
 
     predecessors.extend(inherited);
     // With `--isolated` there is no later bootstrap, so the cluster id is chosen now.
-    let data =
-        RestoredData { id, predecessors, cluster_id: how.purpose.isolated.then(world::uuid), is_unauthenticated };
+    let cluster_id = how.purpose.isolated.then(world::uuid);
+    let has_users = storage.state().subscribe_users().borrow().enabled;
+    let data = RestoredData { id, predecessors, cluster_id, is_unauthenticated, has_users };
     Ok(LoadedRestore { data, is_secured, description, revision })
 }
 
