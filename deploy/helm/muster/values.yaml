@@ -24,6 +24,11 @@ auth:
   enabled: true
   # More names for the nodes' certificates, such as that of a load balancer.
   extraHosts: []
+# Host names that HTTP clients use besides those of the Services and auth.extraHosts, such as that of an Ingress.
+allowedHosts: []
+# The networks that a cluster serves until it enforces a secret. They must include all pods, whose addresses need not be
+# private. Narrow this list before you expose an open cluster outside Kubernetes.
+allowedNetworks: [0.0.0.0/0, "::/0"]
 
 persistence:
   # Without volumes, the data survives a restart of all pods only in the archive. The ring (/d) then loses all writes

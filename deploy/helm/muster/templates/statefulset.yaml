@@ -6,6 +6,18 @@
 
 {{- /* These flags are variables, so that `kubectl exec` sees them. */}}
 {{- $env := dict "MUSTER_METRICS_HTTP" "0.0.0.0:8052" "MUSTER_SHUTDOWN_DELAY" "3s" }}
+{{- $hosts := list }}
+{{- range $host := list $name (print $name "-peers") (print "$(POD)." $name "-peers") }}
+  {{- $hosts = concat $hosts (list $host (print $host "." $namespace) (print $host "." $namespace ".svc") (print $host "." $namespace ".svc." $.Values.clusterDomain)) }}
+{{- end }}
+{{- $allowedHosts := concat $hosts (.Values.allowedHosts | default list) }}
+{{- range .Values.auth.extraHosts }}
+  {{- /* IPv6 addresses are no host names, and always allowed. */}}
+  {{- $allowedHosts = contains ":" . | ternary $allowedHosts (append $allowedHosts .) }}
+{{- end }}
+{{- /* The chart cannot see whether a secret is enforced yet, so it always sets both lists. */}}
+{{- $_ := set $env "MUSTER_ALLOWED_HOSTS" (join "," $allowedHosts) }}
+{{- $_ := set $env "MUSTER_ALLOWED_NETWORKS" (join "," .Values.allowedNetworks) }}
 {{- if .Values.ipv6 }}
   {{- $env = mergeOverwrite $env (dict "MUSTER_HTTP" "[::]:8050" "MUSTER_PEER" "[::]:8051" "MUSTER_METRICS_HTTP" "[::]:8052") }}
 {{- end }}
@@ -83,9 +95,7 @@ spec:
             - --hold-version
             {{- end }}
             {{- if .Values.auth.enabled }}
-            {{- range $host := list $name (print $name "-peers") (print "$(POD)." $name "-peers") }}
-            - --tls-name={{ $host }},{{ $host }}.{{ $namespace }},{{ $host }}.{{ $namespace }}.svc,{{ $host }}.{{ $namespace }}.svc.{{ $.Values.clusterDomain }}
-            {{- end }}
+            - --tls-name={{ join "," $hosts }}
             {{- range .Values.auth.extraHosts }}
             - {{ print "--tls-name=" . | quote }}
             {{- end }}
