@@ -86,7 +86,7 @@ pub fn diagnose_node(status: &Status) -> Vec<Condition> {
 pub fn examine(evidence: &Evidence) -> (Vec<Condition>, HealthSummary) {
     let mut report = Report::new(evidence);
     // The other findings about a replaced cluster would only advise how to revive it.
-    if report.check_replaced_cluster(evidence) {
+    if report.check_replaced_cluster(evidence) || report.check_accidental_cluster(evidence) {
         let summary = report.summarize();
         return (report.findings, summary);
     }
@@ -284,6 +284,15 @@ impl<'a> Report<'a> {
 
     fn has_unchecked_voter(&self, best: &Status) -> bool {
         best.voters.iter().any(|voter| self.unchecked.contains(&voter.id))
+    }
+
+    /// Reports the only node of a cluster that was bootstrapped by accident, and returns whether this is such a cluster.
+    fn check_accidental_cluster(&mut self, evidence: &Evidence) -> bool {
+        let mut conditions = node_statuses(evidence).flat_map(|status| &status.conditions);
+        let Some(fenced) = conditions.find(|condition| condition.code == Code::FENCED) else { return false };
+        self.add(Condition { what: format!("{} {}", fenced.subject, fenced.what), ..fenced.clone() });
+        self.leadership = Leadership::Lost;
+        true
     }
 
     /// Reports that the cluster was replaced, and returns true, if any of its nodes is fenced.

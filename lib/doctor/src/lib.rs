@@ -24,6 +24,12 @@ pub const FENCED_ADVICE: &str = "To join the successor, save any writes that onl
     --stale`, stop the node, and run `muster-node rejoin`. If the takeover was a mistake, stop the successor, and run \
     `muster-node unfence` on each stopped old node. See docs/operations/losing-a-site.md.";
 
+/// The advice for a node that has returned without its disk, and bootstrapped a second cluster. The nodes print it too.
+pub const LOST_DISK_ADVICE: &str = "If its data directory is only not mounted, stop the node, mount it, and start the \
+    node. To join the older cluster without that disk, save any new writes with `muster backup --stale`, stop the node, \
+    run `muster-node rejoin`, and start it with --join. To start over instead, stop the older cluster's nodes and run \
+    `muster-node unfence`, or use an empty directory and another --cluster. See docs/operations/identity.md.";
+
 /// The procedure for a cluster in which too many nodes have rolled-back or diverged disks. The nodes print it too.
 pub const RESTORED_DISKS_ADVICE: &str = "Bring back the current disks if you have them. Otherwise: (1) Stop the \
     clients and all nodes. (2) Run `muster-node recover --data-dir DIR` on each node, and choose the node whose log \

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use muster_api::FailureKind;
 use muster_api::cluster::{Member, MemberState, Members, Role, Status};
-use muster_api::health::{Condition, Health};
+use muster_api::health::{Code, Condition, Health};
 use muster_api::registry::{Cluster, Node};
 use muster_api::ring::Ring;
 use serde::{Deserialize, Serialize};
@@ -97,6 +97,9 @@ impl NodeView {
                 status.name,
                 format_short_id(successor)
             ),
+            None if status.has_condition(&Code::FENCED) => {
+                format!("{} has returned without its data, and is fenced", status.name)
+            }
             None => format!("the address has a new owner, {}, which {cluster}", status.name),
         };
         *self = Self {

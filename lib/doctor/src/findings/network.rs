@@ -184,6 +184,10 @@ impl Report<'_> {
             );
             return self.add_for_member(member.id, Code::NODE_DOWN.warning(what, advice));
         }
+        let is_fenced = |node: &NodeView| node.foreign.as_ref().is_some_and(|it| it.has_condition(&Code::FENCED));
+        if evidence.nodes.iter().any(|node| node.address == member.http && is_fenced(node)) {
+            return self.add_for_member(member.id, Code::NODE_DOWN.warning(what, "Its log says what to do."));
+        }
         let step = match failure {
             Some((kind @ (FailureKind::Credentials | FailureKind::OtherCluster), _)) => advice_for_request_error(kind),
             Some((FailureKind::ConnectionRefused, _)) => "Start the node, and read in its log why it has stopped.",

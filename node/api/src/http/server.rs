@@ -144,7 +144,7 @@ impl BoundSocket {
         let identity = app.identity.clone();
         let add_headers = move |headers: &mut HeaderMap| {
             headers.insert(response::NODE, response::id_header_value(identity.node_id()));
-            if let Some(id) = identity.cluster_id() {
+            if let Some(id) = identity.announced_cluster_id() {
                 headers.insert(response::CLUSTER, response::id_header_value(id));
             }
         };

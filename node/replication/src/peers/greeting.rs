@@ -1,6 +1,7 @@
 //! The handshake at the start of every connection. Nodes of different clusters exchange nothing else.
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -17,10 +18,26 @@ use super::tagged::Tagged;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// First frame on every connection, from the node that opened it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The cluster that the node is part of, if any.
     pub cluster_id: Option<Uuid>,
+    /// The member that the node misses at the address that it has dialed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_member: Option<MissingMember>,
+}
+
+/// A member that its cluster lists, but that is down. The node at its address may be the same machine without its disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissingMember {
+    /// The member's name.
+    pub name: String,
+    /// The member's cluster.
+    pub cluster: Uuid,
+    /// When that cluster was created, in seconds since 1970.
+    pub created: u64,
+    /// The peer address of the node that misses the member.
+    pub missed_by: SocketAddr,
 }
 
 /// The response to a [`Hello`].
@@ -50,6 +67,9 @@ pub struct ClusterInfo {
     pub has_leader: bool,
     /// Whether the member is fenced, because its own cluster was replaced.
     pub is_fenced: bool,
+    /// Whether it is fenced because it has returned without its disk, and bootstrapped its cluster by accident.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_accidental: bool,
 }
 
 /// Sends a [`Hello`] and waits for the response. Returns `None` if the peer closed the connection.

@@ -29,7 +29,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 pub use error::ConnectError;
 use error::{DeclineReason, TransportError};
-use greeting::{ClusterInfo, Hello, Welcome};
+use greeting::{ClusterInfo, Hello, MissingMember, Welcome};
 use links::Links;
 use muster_cluster::keyring::Keyring;
 /// The read half of a connection.
@@ -61,7 +61,7 @@ pub enum ReportedCluster {
     Member(ClusterInfo),
     /// The node did not report a cluster id.
     NoCluster,
-    /// The node accepted the connection, but did not respond in time.
+    /// The node runs, but did not respond in time, or does not talk to this node's address.
     TimedOut,
     /// The node runs a release that cannot talk to this one, so it cannot tell whether it has a cluster.
     IncompatibleRelease,
@@ -119,7 +119,7 @@ impl Peers {
         request: Q,
     ) -> Option<Q::Response> {
         let mut stream = self.gossip.open_stream(address, kind).await.ok()?;
-        let hello = Hello { cluster_id: Some(cluster_id) };
+        let hello = Hello { cluster_id: Some(cluster_id), ..Hello::default() };
         let Ok(Some(Welcome::Granted {})) = greeting::perform_handshake(&mut stream, &hello).await else { return None };
         let mut buffer = BytesMut::new();
         frame::encode_frame(&mut buffer, 0, &request).ok()?;
@@ -131,18 +131,29 @@ impl Peers {
     /// Asks the node at `address` for its node id and its cluster id, even if gossip does not know that node. Returns
     /// `None` if the connection fails.
     pub async fn query_node_identity(&self, address: SocketAddr) -> Option<(Uuid, ReportedCluster)> {
+        self.query_node_in_place_of(address, None).await
+    }
+
+    /// Like [`Self::query_node_identity`], and tells the node which member should be at its address.
+    pub async fn query_node_in_place_of(
+        &self,
+        address: SocketAddr,
+        missing_member: Option<MissingMember>,
+    ) -> Option<(Uuid, ReportedCluster)> {
         let mut stream = match self.gossip.open_stream(address, NO_PROTOCOL).await {
             Err(OpenError::Refused { by, reason: Refusal::Version, .. }) => {
                 return Some((by, ReportedCluster::IncompatibleRelease));
             }
+            Err(OpenError::Refused { by, reason: Refusal::Address, .. }) => {
+                return Some((by, ReportedCluster::TimedOut));
+            }
             opened => opened.ok()?,
         };
-        let hello = Hello { cluster_id: None };
+        let hello = Hello { cluster_id: None, missing_member };
         let welcome = tokio::time::timeout(WELCOME_TIMEOUT, greeting::perform_handshake(&mut stream, &hello)).await;
         let cluster = match welcome {
             Ok(Ok(Some(Welcome::OtherCluster(mut info)))) => {
-                // While a cluster is being secured, its nodes still talk to peers without a key, who may be anyone.
-                if !stream.is_encrypted() && !self.gossip.keys().has_no_keys() {
+                if !self.may_fence(&stream) {
                     info.fences.clear();
                 }
                 ReportedCluster::Member(info)
@@ -151,6 +162,12 @@ impl Peers {
             Err(_) => ReportedCluster::TimedOut,
         };
         Some((stream.peer(), cluster))
+    }
+
+    /// Whether what the peer on `stream` says may fence this node. While a cluster is being secured, its nodes still
+    /// talk to peers without a key, who may be anyone.
+    pub fn may_fence(&self, stream: &PeerStream) -> bool {
+        stream.is_encrypted() || self.gossip.keys().has_no_keys()
     }
 
     /// Opens a connection for the stream kind `kind`, and returns it once the peer has accepted the handshake.
@@ -180,7 +197,7 @@ impl Peers {
 
     async fn dial_and_handshake(&self, peer: Uuid, kind: u8) -> Result<PeerStream, ConnectError> {
         let mut stream = self.gossip.open_stream(peer, kind).await?;
-        let hello = Hello { cluster_id: *self.cluster_id.borrow() };
+        let hello = Hello { cluster_id: *self.cluster_id.borrow(), ..Hello::default() };
         let welcome =
             match tokio::time::timeout(WELCOME_TIMEOUT, greeting::perform_handshake(&mut stream, &hello)).await {
                 Ok(welcome) => welcome.map_err(TransportError::from)?,

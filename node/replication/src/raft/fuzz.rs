@@ -54,7 +54,7 @@ pub(crate) fn frame_samples() -> Vec<Vec<u8>> {
     let id = Uuid::from_u128(5);
     let record = PeerRecord { voters: vec![id; 3], membership_index: Some(9), votes: true, ..PeerRecord::default() };
     let mut samples = vec![
-        to_frame_bytes(&Tagged(Hello { cluster_id: Some(id) })),
+        to_frame_bytes(&Tagged(Hello { cluster_id: Some(id), ..Hello::default() })),
         to_frame_bytes(&Tagged(Welcome::Granted {})),
         to_frame_bytes(&Tagged(Welcome::NotReady { why: "starting".to_owned() })),
         to_frame_bytes(&Call::Ping),

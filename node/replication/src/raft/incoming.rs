@@ -33,6 +33,7 @@ impl Replication {
                 fences: self.ancestry.clusters_to_fence(),
                 has_leader: self.view.leader().is_some(),
                 is_fenced: self.view.is_fenced(),
+                is_accidental: self.view.takeover().is_some_and(|it| it.is_accident),
             });
         }
         // Until the vote guard has confirmed that this node's disk was not rolled back, the data might still be

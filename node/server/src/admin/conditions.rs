@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use muster_api::health::{Code, Condition, Level};
 use muster_common::paths::with_given_paths;
 use muster_common::warnings;
-use muster_doctor::{FENCED_ADVICE, RESTORED_DISKS_ADVICE};
+use muster_doctor::{FENCED_ADVICE, LOST_DISK_ADVICE, RESTORED_DISKS_ADVICE};
 use muster_store::model::records;
 use uuid::Uuid;
 
@@ -73,7 +73,14 @@ impl Reporter {
 
     fn quorum_conditions(&self) -> Vec<Condition> {
         let mut all = Vec::new();
-        if let Some(takeover) = self.view.takeover() {
+        if let Some(takeover) = self.view.takeover().filter(|it| it.is_accident) {
+            let what = format!(
+                "is fenced, because it started without data and bootstrapped a second cluster, although the older \
+                 cluster {} lists it as a member",
+                takeover.successor
+            );
+            all.push(Code::FENCED.critical(what, LOST_DISK_ADVICE));
+        } else if let Some(takeover) = self.view.takeover() {
             let what = format!("is fenced, because cluster {} has replaced its cluster", takeover.successor);
             all.push(Code::FENCED.critical(what, FENCED_ADVICE));
         }

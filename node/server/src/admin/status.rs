@@ -185,7 +185,7 @@ impl Reporter {
             debug_build: cfg!(debug_assertions),
             cluster_id: self.view.cluster_id(),
             cluster_age_ms: created.map(|created| to_whole_millis(now.saturating_sub(created))),
-            replaced_by: self.view.takeover().map(|takeover| takeover.successor),
+            replaced_by: self.view.takeover().filter(|it| !it.is_accident).map(|takeover| takeover.successor),
             cluster_version: self.view.cluster_version().0,
             restoration: restoration
                 .filter(|it| now.saturating_sub(Duration::from_millis(it.time_ms)) < RESTORATION_NOTICE),

@@ -68,7 +68,7 @@ pub(crate) async fn request_report(mut stream: PeerStream) -> Result<Option<Addr
     let request = async {
         // Name no cluster, because a peer without a cluster would join it.
         let mut buffer = BytesMut::new();
-        frame::encode_frame(&mut buffer, 0, &Tagged(Hello { cluster_id: None })).ok()?;
+        frame::encode_frame(&mut buffer, 0, &Tagged(Hello::default())).ok()?;
         stream.write_all(&buffer).await.ok()?;
         // Use one reader for both frames, because they may arrive together.
         let mut reader = FrameReader::for_handshake(stream);

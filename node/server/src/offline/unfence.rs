@@ -2,7 +2,7 @@
 //!
 //! A fenced node has changed nothing but its identity, so it is enough to remove the takeover from there.
 
-use muster_store::datadir::identity::Identity;
+use muster_store::datadir::identity::{Identity, Takeover};
 use muster_store::datadir::state::{Command, DirError, DirRefusal};
 use muster_store::storage;
 
@@ -15,13 +15,19 @@ use crate::flags::Flags;
 pub fn run_unfence_command(flags: &Flags) -> Result<String, DirError> {
     let (locked, ..) = Command::Unfence.lock(&flags.data_dir)?;
     let (mut identity, _) = Identity::read(locked.path())?;
-    let Some(successor) = identity.takeover().map(|takeover| takeover.successor) else {
+    let Some(Takeover { successor, is_accident, .. }) = identity.takeover().cloned() else {
         return Ok(format!("The node in {} is not fenced; nothing was changed.\n", flags.data_dir.display()));
     };
     if identity.takeover().is_some_and(|it| !it.fences(storage::read_cluster_id(locked.path()).ok().flatten())) {
         return Err(DirError::Refused(flags.data_dir.clone(), DirRefusal::HasRejoined));
     }
     identity.clear_takeover()?;
+    if is_accident {
+        return Ok(format!(
+            "Done. This node serves its new cluster again, without the data of cluster {successor}. Keep that cluster's \
+             nodes stopped, or they fence this node again. Their data directories still have the old data.\n"
+        ));
+    }
     let name = identity.cluster_name().unwrap_or(&flags.cluster);
     Ok(format!(
         "Done. This node has forgotten that cluster {successor} replaced its cluster. Run this on each fenced node, and \

@@ -33,6 +33,12 @@ impl NodeIdentity {
         self.view.cluster_id()
     }
 
+    /// Returns the cluster that responses name. A new client stays with the cluster of its first response, so a node that
+    /// has bootstrapped a second cluster by accident names none.
+    pub fn announced_cluster_id(&self) -> Option<Uuid> {
+        self.cluster_id().filter(|_| !self.takeover().is_some_and(|it| it.is_accident))
+    }
+
     /// Returns the term of this node's vote, which never decreases.
     pub fn term(&self) -> u64 {
         self.leadership.borrow().term

@@ -79,6 +79,10 @@ pub struct Takeover {
     pub replaces: Vec<Uuid>,
     /// The peer address of the node that has reported it.
     pub address: SocketAddr,
+    /// If this is set, nobody has stated anything: the node is a member of the older cluster `successor` that has
+    /// returned without its disk, and bootstrapped a second cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_accident: bool,
 }
 
 /// The identity stored in a data directory.

@@ -6,6 +6,7 @@ mod changes;
 mod containers;
 mod gossip;
 mod growth;
+mod lost_disk;
 mod modes;
 mod replacements;
 mod replicas;

@@ -46,6 +46,15 @@ impl Ancestry {
         ids
     }
 
+    /// Returns when this cluster was bootstrapped, unless its data comes from a restore or a recovery.
+    pub fn unix_time_of_empty_bootstrap(&self) -> Option<u64> {
+        let has_origin = |settings: &BTreeMap<String, String>| {
+            [records::RESTORED_FROM.name, records::RESTORATION.name].iter().any(|name| settings.contains_key(&**name))
+        };
+        let has_origin = has_origin(&self.pending_settings) || has_origin(&self.configuration.borrow());
+        self.unix_time_of_creation().filter(|_| !has_origin && self.replaced_clusters().is_empty())
+    }
+
     /// Returns when this cluster was bootstrapped or restored, in seconds since the Unix epoch.
     pub fn unix_time_of_creation(&self) -> Option<u64> {
         let configuration = self.configuration.borrow();

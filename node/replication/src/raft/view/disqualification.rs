@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use muster_doctor::FENCED_ADVICE;
+use muster_doctor::{FENCED_ADVICE, LOST_DISK_ADVICE};
 use muster_store::datadir::identity::Takeover;
 
 /// A reason why a node must not vote. The strings are human-readable explanations.
@@ -14,7 +14,8 @@ pub enum Disqualification {
     RolledBack(String),
     /// The node has committed entries that the leader lacks, because a majority of the disks was rolled back.
     Diverged(String),
-    /// The node's cluster was replaced by another cluster in a recovery or a restore, so the node is fenced.
+    /// The node's cluster was replaced by another cluster in a recovery or a restore, or was bootstrapped by accident, so
+    /// the node is fenced.
     Replaced(Takeover),
 }
 
@@ -36,6 +37,12 @@ impl fmt::Display for Disqualification {
                 "the data dir holds writes that the cluster lacks ({why}), probably because other nodes were restored \
                  from older copies: this node serves no data and does not vote. Once the leader permits it, it \
                  quarantines the data and rejoins as a new node"
+            ),
+            Self::Replaced(Takeover { successor, address, is_accident: true, .. }) => write!(
+                f,
+                "this node is fenced, because it started without data and bootstrapped a second cluster: the older \
+                 cluster {successor}, which has a node at {address}, lists a member with this node's name and \
+                 address. It serves no data, and deletes none. {LOST_DISK_ADVICE}"
             ),
             Self::Replaced(Takeover { successor, address, .. }) => write!(
                 f,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use muster_doctor::RESTORED_DISKS_ADVICE;
 use muster_store::datadir::identity::Takeover;
+use muster_store::model::ReadError;
 use muster_store::ring::RingProgress;
 use uuid::Uuid;
 
@@ -93,6 +94,18 @@ impl Eligibility {
     /// Returns the takeover that has fenced this node, if any.
     pub fn takeover(&self) -> Option<&Takeover> {
         if let Some(Disqualification::Replaced(takeover)) = &self.disqualification { Some(takeover) } else { None }
+    }
+
+    /// Fails if this node is fenced. The clients of an accidental cluster are not sent to the older one, whose revisions
+    /// do not continue theirs.
+    pub fn check_not_fenced(&self) -> Result<(), ReadError> {
+        match &self.disqualification {
+            Some(accident @ Disqualification::Replaced(Takeover { is_accident: true, .. })) => {
+                Err(ReadError::NotReady(accident.to_string()))
+            }
+            Some(Disqualification::Replaced(takeover)) => Err(ReadError::Fenced(takeover.successor)),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Whether this node can only return to the cluster by rebuilding itself.

@@ -150,12 +150,12 @@ impl ClusterView {
 
     /// Whether another cluster has replaced this node's cluster, and this node knows it.
     pub fn is_fenced(&self) -> bool {
-        self.check_not_fenced().is_err()
+        self.eligibility.borrow().takeover().is_some()
     }
 
     /// Fails if this node is fenced.
     pub fn check_not_fenced(&self) -> Result<(), ReadError> {
-        self.eligibility.borrow().takeover().map_or(Ok(()), |takeover| Err(ReadError::Fenced(takeover.successor)))
+        self.eligibility.borrow().check_not_fenced()
     }
 
     /// Fails if the leader's log contradicts this node's copy of `/kv`.

@@ -341,6 +341,7 @@ impl GuardState {
             Duplicate(_) => "duplicate_id",
             RolledBack(_) => "disk_rolled_back",
             Diverged(_) => "log_diverged",
+            Replaced(Takeover { is_accident: true, .. }) => "second_cluster",
             Replaced(_) => "cluster_replaced",
         };
         log::error!(event; "{new}");
@@ -468,7 +469,12 @@ mod tests {
     #[test]
     fn a_fenced_node_neither_votes_nor_rebuilds_itself() {
         let now = Instant::now();
-        let takeover = Takeover { successor: OTHER, replaces: vec![ME], address: ([10, 0, 0, 1], 8051).into() };
+        let takeover = Takeover {
+            successor: OTHER,
+            replaces: vec![ME],
+            address: ([10, 0, 0, 1], 8051).into(),
+            is_accident: false,
+        };
         let mut core = voting(now);
         core.handle_input(now, Input::Replaced(takeover.clone()));
         for input in [Input::Responses(&round(HELD)), Input::Diverged(String::new()), Input::RingOutdated("")] {

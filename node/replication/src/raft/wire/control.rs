@@ -270,7 +270,7 @@ mod tests {
             Welcome::NotReady { why: "why".to_owned() },
         ];
         let lines = [
-            describe(Hello { cluster_id: Some(id) }),
+            describe(Hello { cluster_id: Some(id), ..Hello::default() }),
             welcomes.map(describe).concat(),
             calls.map(describe).concat(),
             responses.map(describe).concat(),

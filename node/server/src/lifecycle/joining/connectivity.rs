@@ -60,8 +60,11 @@ const ADDRESS_ADVICE: &str = "If that is not this node's address, set or correct
 const MISMATCH_ADVICE: &str = "If a node of another cluster is the new owner of that address, leave that node as it is. \
     If it was meant to be in this cluster, check --secret and --cluster. To secure a running cluster, follow \
     \"Securing an open cluster\" in docs/operations/secret.md.";
+const NETWORK_ADVICE: &str = "Give every node --allowed-networks with the addresses of all nodes, or secure the cluster \
+    with --secret. A cluster with users needs one of the two even in a private network.";
 const LOSS_ADVICE: &str = "Look for a congested or faulty network, or for an overloaded machine.";
-const NEW_OWNER_ADVICE: &str = "Leave that node as it is. Start the missing node at another address, or replace it.";
+const NEW_OWNER_ADVICE: &str = "Unless it is the missing node without its disk, leave that node as it is. Start the \
+    missing node at another address, or replace it. See docs/operations/identity.md.";
 
 /// A peer to connect to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -253,7 +256,10 @@ impl ClusterJoiner {
         }
         let tried = failures.iter().map(|(address, error)| format!("{address} ({})", describe_open_error(error)));
         let what = format!("cannot connect to {} at {}", contact.label, Vec::from_iter(tried).join(" or "));
-        if contact.id.is_some_and(|id| failures.iter().any(|(_, error)| self.shows_foreign_node(id, error))) {
+        if failures.iter().any(|(_, error)| self.shows_fenced_node(error)) {
+            // `neighbors` reports that node, with the right advice.
+            Outcome::Absent
+        } else if contact.id.is_some_and(|id| failures.iter().any(|(_, error)| self.shows_foreign_node(id, error))) {
             let what =
                 format!("the address of {}, {}, has a new owner in another cluster", contact.label, contact.address);
             Outcome::Failed(Code::OTHER_CLUSTER.warning(what, NEW_OWNER_ADVICE))
@@ -274,6 +280,12 @@ impl ClusterJoiner {
         } else {
             Outcome::Absent
         }
+    }
+
+    /// Whether a fenced node of another cluster has responded instead of a member.
+    fn shows_fenced_node(&self, error: &OpenError) -> bool {
+        let OpenError::WrongMember { actual, .. } = error else { return false };
+        self.replication.view.member_list().outsiders.get(actual).is_some_and(|node| node.metadata.is_fenced)
     }
 
     /// Whether a node of another cluster has responded instead of the node `id`.

@@ -16,6 +16,7 @@ use muster_store::storage::Storage;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
+use super::{lost_disk, neighbors};
 use crate::admin::inspector::{INSPECT_STREAM, Inspector};
 use crate::maintenance::healer::Healer;
 use crate::maintenance::healer::wire::HEALER_STREAM;
@@ -62,6 +63,12 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
     let Some(hello) = greeting::read_hello(&mut stream).await? else { return Ok(()) };
     if kind == ADDRESS_STREAM {
         return address_check::send_report(&gossip, &context, stream).await;
+    }
+    if let Some(missing) = hello.missing_member.as_ref().filter(|_| replication.peers.may_fence(&stream))
+        && !replication.view.is_fenced()
+        && let Some(takeover) = lost_disk::check_for_lost_disk(&replication, &context.flags.name, missing)
+    {
+        neighbors::fence(&context, &replication, takeover).await;
     }
     let is_restored = context.restored().is_some();
     let why_refused = |member_list: &MemberList| {

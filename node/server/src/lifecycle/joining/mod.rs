@@ -20,6 +20,7 @@ mod election;
 mod events;
 mod incoming;
 mod known_peers;
+mod lost_disk;
 mod neighbors;
 mod observer;
 mod obstacles;

@@ -7,6 +7,7 @@
 //! | has replaced this one, as an operator has stated | this node is fenced | this node is fenced |
 //! | has replaced this one by `--restore-if-empty`, or cannot prove its claim | split brain | a warning |
 //! | was replaced by this one, or has replaced the same cluster | split brain | a warning |
+//! | is a member of this one that has [lost its disk](super::lost_disk) | critical | critical |
 //! | is unrelated | a note, or a warning if `--join` names it | the same |
 //!
 //! A fence is stored on the node's disk, so it outlasts a restart.
@@ -19,8 +20,10 @@ use futures_util::future::OptionFuture;
 use muster_api::health::{Code, Condition, Level};
 use muster_common::tasks::join_all;
 use muster_common::warnings;
+use muster_doctor::LOST_DISK_ADVICE;
 use muster_replication::peers::ReportedCluster;
-use muster_replication::peers::greeting::ClusterInfo;
+use muster_replication::peers::greeting::{ClusterInfo, MissingMember};
+use muster_replication::raft::Replication;
 use muster_store::datadir::identity::{IdentityError, Takeover};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -28,7 +31,9 @@ use uuid::Uuid;
 
 use super::ClusterJoiner;
 use super::known_peers::MAX_SAVED_PEERS;
+use super::lost_disk::list_missing_members;
 use crate::members::address::resolve_all;
+use crate::members::context::NodeContext;
 use crate::members::discovery::{ClusterStatus, Discovery};
 
 /// The pause between two rounds doubles from the minimum to the maximum, as long as no other node appears.
@@ -55,6 +60,8 @@ const NEIGHBOR_ADVICE: &str = "An address probably has a new owner, which does n
 struct Sightings {
     /// The peer addresses of their nodes.
     addresses: BTreeSet<String>,
+    /// The members of this cluster that are down, and whose addresses may have new owners.
+    missing: BTreeSet<Uuid>,
     /// Whether the first request to a registry is still running.
     is_pending: bool,
 }
@@ -73,8 +80,10 @@ impl ClusterJoiner {
             let down = list.members.values().filter(|member| !member.state.is_live()).take(MAX_SAVED_PEERS);
             let mut names = BTreeSet::from_iter(down.map(|member| member.peer.to_string()));
             names.extend(self.context.flags.join.iter().chain(&saved).chain(&sightings.addresses).cloned());
+            let missing = self.describe_missing_members(&sightings.missing).await;
+            names.extend(missing.keys().map(SocketAddr::to_string));
             // Check each name by itself, so that a slow lookup does not give the survivors time to elect a leader.
-            let checks = names.iter().map(|name| self.check_neighbors_at(own, name, &sightings));
+            let checks = names.iter().map(|name| self.check_neighbors_at(own, name, &sightings, &missing));
             let mut found = join_all(checks).await.concat();
             found.extend(self.check_for_fenced_members().map(|warning| (own, warning)));
             self.publish_neighbors(found);
@@ -94,7 +103,8 @@ impl ClusterJoiner {
         let met = list.foreign_nodes(Some(own)).take(MAX_FOREIGN_NODES).map(|node| node.peer.to_string());
         let listed = state.seeds.into_iter().filter(|seed| seed.cluster_id.is_some_and(|id| id != own));
         let is_pending = self.context.discovery.is_some() && matches!(state.status, ClusterStatus::Pending);
-        Sightings { addresses: met.chain(listed.map(|seed| seed.peer)).collect(), is_pending }
+        let missing = list_missing_members(&self.replication.view);
+        Sightings { addresses: met.chain(listed.map(|seed| seed.peer)).collect(), missing, is_pending }
     }
 
     async fn wait_for_other_sightings(&self, own: Uuid, before: &Sightings) {
@@ -109,7 +119,13 @@ impl ClusterJoiner {
         }
     }
 
-    async fn check_neighbors_at(&self, own: Uuid, name: &str, sightings: &Sightings) -> Vec<(Uuid, Condition)> {
+    async fn check_neighbors_at(
+        &self,
+        own: Uuid,
+        name: &str,
+        sightings: &Sightings,
+        missing: &BTreeMap<SocketAddr, MissingMember>,
+    ) -> Vec<(Uuid, Condition)> {
         let is_in_join = self.context.flags.join.iter().any(|it| it == name);
         let mut addresses = resolve_all([name.to_owned()]).await;
         let list = self.replication.view.member_list();
@@ -117,13 +133,21 @@ impl ClusterJoiner {
             let has_member = list.members.values().any(|it| it.peer == *address && it.state.is_live());
             !has_member || sightings.addresses.contains(&address.to_string())
         });
-        let checks = addresses.into_iter().map(|at| self.check_neighbor(own, at, is_in_join));
+        let checks = addresses.into_iter().map(|at| self.check_neighbor(own, at, missing.get(&at), is_in_join));
         join_all(checks).await.into_iter().flatten().collect()
     }
 
     /// Asks the node at `address` about its cluster. Fences this node, or returns that cluster and a warning about it.
-    async fn check_neighbor(&self, own: Uuid, address: SocketAddr, is_in_join: bool) -> Option<(Uuid, Condition)> {
-        let (_, ReportedCluster::Member(theirs)) = self.replication.peers.query_node_identity(address).await? else {
+    async fn check_neighbor(
+        &self,
+        own: Uuid,
+        address: SocketAddr,
+        missing: Option<&MissingMember>,
+        is_in_join: bool,
+    ) -> Option<(Uuid, Condition)> {
+        let (_, ReportedCluster::Member(theirs)) =
+            self.replication.peers.query_node_in_place_of(address, missing.cloned()).await?
+        else {
             return None;
         };
         let view = &self.replication.view;
@@ -131,11 +155,17 @@ impl ClusterJoiner {
             return None;
         }
         if theirs.fences.contains(&own) {
-            let takeover = Takeover { successor: theirs.id, replaces: theirs.replaces, address };
-            // Save it first, so that a node that was seen to be fenced is still fenced after a crash.
-            let _: Result<_, _> = timeout(SAVE_TIMEOUT, self.save_takeover(takeover.clone())).await;
-            self.replication.guard.fence(takeover);
+            let takeover = Takeover { successor: theirs.id, replaces: theirs.replaces, address, is_accident: false };
+            fence(&self.context, &self.replication, takeover).await;
             return None;
+        }
+        if let Some(MissingMember { name, .. }) = missing.filter(|_| theirs.is_accidental) {
+            let what = format!(
+                "{name} has returned at {address} without its data, and bootstrapped a second cluster, {}. It is fenced \
+                 now, but may have served clients before",
+                theirs.id
+            );
+            return Some((theirs.id, Code::SECOND_CLUSTER.critical(what, LOST_DISK_ADVICE)));
         }
         let replaces = self.replication.ancestry.replaced_clusters();
         let ours = ClusterInfo { id: own, replaces, has_leader: view.leader().is_some(), ..ClusterInfo::default() };
@@ -155,10 +185,6 @@ impl ClusterJoiner {
         (view.leader().is_some() && !view.is_fenced()).then_some(warning)
     }
 
-    async fn save_takeover(&self, takeover: Takeover) -> Result<(), IdentityError> {
-        self.context.with_identity(move |identity| identity.set_takeover(takeover)).await
-    }
-
     /// Once this node is fenced, tells gossip and the registries, and makes sure that the fence is on its disk.
     pub(super) async fn persist_and_announce_fence(&self) {
         let mut eligibility = self.replication.guard.eligibility();
@@ -169,7 +195,7 @@ impl ClusterJoiner {
             discovery.update_registration(|registration| registration.fenced = true);
         }
         loop {
-            let saved = self.save_takeover(takeover.clone()).await;
+            let saved = save_takeover(&self.context, takeover.clone()).await;
             warnings::track_task("record that this node is fenced", &saved);
             if saved.is_ok() {
                 return;
@@ -183,18 +209,28 @@ impl ClusterJoiner {
         found.sort_by_key(|(_, warning)| warning.level);
         let neighbors = BTreeMap::from_iter(found);
         self.connectivity.send_modify(|published| {
-            for (cluster, Condition { level, what, advice, .. }) in &neighbors {
+            for (cluster, Condition { code, level, what, advice, .. }) in &neighbors {
                 if published.neighbors.get(cluster).is_some_and(|known| known.level >= *level) {
                     continue;
                 }
                 match level {
-                    Level::Critical => log::error!(event = "split_brain", peer_cluster:% = cluster; "{what}. {advice}"),
+                    Level::Critical => log::error!(event = code.as_str(), peer_cluster:% = cluster; "{what}. {advice}"),
                     _ => log::warn!(event = "other_cluster", peer_cluster:% = cluster; "{what}. {advice}"),
                 }
             }
             published.neighbors = neighbors;
         });
     }
+}
+
+/// Fences this node. It saves the fence first, so that a node that was seen to be fenced is still fenced after a crash.
+pub(super) async fn fence(context: &NodeContext, replication: &Replication, takeover: Takeover) {
+    let _: Result<_, _> = timeout(SAVE_TIMEOUT, save_takeover(context, takeover.clone())).await;
+    replication.guard.fence(takeover);
+}
+
+async fn save_takeover(context: &NodeContext, takeover: Takeover) -> Result<(), IdentityError> {
+    context.with_identity(move |identity| identity.set_takeover(takeover)).await
 }
 
 /// Returns the warning about the cluster `theirs`, which has a node at `address`, and does not fence this node.

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use muster_api::quantity::Span;
-use muster_doctor::FENCED_ADVICE;
+use muster_doctor::{FENCED_ADVICE, LOST_DISK_ADVICE};
 use muster_replication::raft::offline::SKIPPED_REVISIONS;
 use muster_ring_core::{Layout, Slot};
 use muster_store::datadir::identity::Identity;
@@ -61,6 +61,9 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor, is_isolate
     }
     if survivor.is_only_voter() {
         let next = match survivor.identity.takeover().filter(|it| it.fences(Some(*cluster_id))) {
+            Some(takeover) if takeover.is_accident => {
+                format!("it is fenced, because it has bootstrapped a second cluster. {LOST_DISK_ADVICE}")
+            }
             Some(takeover) => format!("it is fenced by cluster {}. {FENCED_ADVICE}", takeover.successor),
             None => "start the node.".to_owned(),
         };
@@ -126,7 +129,7 @@ pub(super) fn format_isolation_advice(dir: &Path, cluster_id: Uuid, more_flags: 
 
 /// Lists what the node's identity says about the writes that its disk lacks.
 pub(super) fn describe_known_losses(identity: &Identity, cluster_id: Uuid) -> Vec<String> {
-    let fenced = identity.takeover().filter(|it| it.fences(Some(cluster_id))).map(|takeover| {
+    let fenced = identity.takeover().filter(|it| it.fences(Some(cluster_id)) && !it.is_accident).map(|takeover| {
         format!(
             "THIS CLUSTER WAS REPLACED by cluster {}, and this disk lacks all writes since. A recovery would make a \
              second successor, and the two would both accept writes. {FENCED_ADVICE}",

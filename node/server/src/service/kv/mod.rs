@@ -361,8 +361,8 @@ impl Keyspace {
 /// Ends the watches and the other waiting requests once this node is fenced.
 async fn close_when_fenced(mut eligibility: watch::Receiver<Eligibility>, closed: watch::Sender<Option<ReadError>>) {
     let fenced = eligibility.wait_for(|now| now.takeover().is_some()).await;
-    if let Some(successor) = fenced.ok().and_then(|now| Some(now.takeover()?.successor)) {
-        closed.send_replace(Some(ReadError::Fenced(successor)));
+    if let Ok(Err(error)) = fenced.map(|now| now.check_not_fenced()) {
+        closed.send_replace(Some(error));
     }
 }
 

@@ -14,6 +14,7 @@ use muster_replication::raft::Replication;
 use muster_ring_core::record::{timestamp_from_millis, timestamp_to_millis};
 use muster_ring_core::{Layout, NodeNumber, Record};
 use muster_store::error::StateError;
+use muster_store::model::ReadError;
 use muster_store::ring::{RingStore, RingStoreFailure};
 use muster_store::storage::Storage;
 use muster_store::trace;
@@ -145,16 +146,20 @@ impl Ring {
 
     /// Replaces the result of a request during which this node was fenced.
     fn withhold_if_fenced(&self, result: Result<KeyState, RingError>, is_write: bool) -> Result<KeyState, RingError> {
-        let Some(takeover) = self.shared.view.takeover() else { return result };
-        let fenced = RingError::Fenced(takeover.successor);
+        let Err(fenced) = self.check_not_fenced() else { return result };
         Err(if is_write { RingError::Unknown(fenced.to_string()) } else { fenced })
+    }
+
+    fn check_not_fenced(&self) -> Result<(), RingError> {
+        self.shared.view.check_not_fenced().map_err(|error| match error {
+            ReadError::Fenced(successor) => RingError::Fenced(successor),
+            error => RingError::NotReady(error.to_string()),
+        })
     }
 
     /// Fails if this node is fenced, or if its disk was rolled back, so that it may lack writes that it has acknowledged.
     fn check_may_serve(&self) -> Result<(), RingError> {
-        if let Some(takeover) = self.shared.view.takeover() {
-            return Err(RingError::Fenced(takeover.successor));
-        }
+        self.check_not_fenced()?;
         self.shared.view.outdated_ring_reason().map_or(Ok(()), |why| Err(RingError::NotReady(why)))
     }
 
