@@ -67,6 +67,7 @@ def test_with_the_fixture(wider, reset, muster_client, run):
     assert [client.increment(KEY) for client in clients] == [1, 2, 3, 4]
     assert cache.wait_for(clients[-1].revision, 60)[KEY].text == "4"
     assert worker.submit(clients[0].get, KEY).result().text == "4"
+    assert Client(cluster="shop").get(KEY).text == "4"
     with lock:
         assert muster_client.holder(KEY)
 
