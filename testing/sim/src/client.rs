@@ -1,4 +1,5 @@
 //! Simulated clients. Each runs the script of the torture test against one node and records the results.
+#![allow(clippy::nonminimal_bool, reason = "the module was written before clippy covered it")]
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,5 @@
 //! Two open clusters with the same name share a network, and take over each other's addresses.
+#![allow(clippy::print_stdout, reason = "tests")]
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::BTreeMap;

@@ -7,6 +7,7 @@
 //! - A restore to a time returns the keys of that time, or refuses.
 //! - A drill never writes to the archive, and every fork leaves the writes of both sides restorable.
 //! - Following the leader's advice ends a fork, and keeps all of production's writes and none of a copy's.
+#![allow(clippy::needless_range_loop, reason = "the module was written before clippy covered it")]
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,4 +1,5 @@
 //! An owner starts from an old copy of its disk.
+#![allow(clippy::print_stdout, reason = "tests")]
 
 use muster_server::lifecycle::parts::BrokenRule;
 
