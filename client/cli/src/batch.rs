@@ -158,7 +158,7 @@ pub(crate) async fn is_ttl_of_key(client: &Client, lease: LeaseId, key: &Key) ->
     }
 }
 
-/// Says that a failure is that of a rehearsal.
+/// Says that a failure comes from a rehearsal.
 pub(crate) fn rehearsal_failure(failure: Failure) -> Failure {
     failure.with_context("the real run would fail")
 }

@@ -27,7 +27,7 @@ macro_rules! scenarios {
 scenarios! {
     concurrent_applies_leave_no_mix with "--max-txn-ops=16",
     #[ignore = "keeps several processes busy"]
-    many_applies_at_once_leave_no_mix with "--max-txn-ops=16",
+    many_applies_at_once_leave_no_mix,
     #[cfg_attr(not(target_os = "linux"), ignore = "needs the `script` of Linux")]
     apply_prints_values_only_on_request,
     #[ignore = "keeps several processes busy"]

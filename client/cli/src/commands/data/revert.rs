@@ -200,7 +200,7 @@ impl Revert {
         })
     }
 
-    /// Fails if the bare argument is both a key and the beginning of other keys. Whoever means `dark` must not lose `dark-mode`.
+    /// Fails if the bare argument is both a key and the beginning of other keys. A revert of `dark` must not delete `dark-mode`.
     async fn check_unambiguous(&self, client: &Client, mut listings: Differences, target: u64) -> Result<(), Failure> {
         let Some(key) = self.key_or_prefix.as_ref().filter(|key| !key.as_bytes().is_empty()) else { return Ok(()) };
         // A key sorts before all others that begin with it.

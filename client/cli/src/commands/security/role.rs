@@ -164,7 +164,9 @@ async fn disallow(
             Err(error) => return Err(Failure::from(error).with_context("revoked it in /kv, but failed in the ring")),
         }
     }
-    if let Some(error) = missing.filter(|_| revoked.is_empty()) {
+    if revoked.is_empty()
+        && let Some(error) = missing
+    {
         return Err(error.into());
     }
     print_confirmation(
