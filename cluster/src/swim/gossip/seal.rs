@@ -174,3 +174,27 @@ fn associated_data(head: &[u8], bound: Option<u64>) -> AssociatedData {
     bytes[PACKET_HEAD..].copy_from_slice(&bound.unwrap_or_default().to_le_bytes());
     AssociatedData { bytes, len: if bound.is_some() { PACKET_HEAD + 8 } else { PACKET_HEAD } }
 }
+
+#[cfg(test)]
+mod tests {
+    use muster_test_support::formats::Section;
+
+    use super::*;
+    use crate::keyring::Key;
+    use crate::swim::wire::{ClusterHash, Message, encode_header};
+
+    #[test]
+    fn encrypted_packets_keep_their_layout() {
+        let keyring = Keyring::from_key(Key::new([1; 32]));
+        let mut crypto = PacketCrypto { keyring, nonce_prefix: Some([0xcc; 16]), sent: 2, seen: None };
+        let message = Message::Direct { to: Uuid::from_bytes([0xbb; 16]), payload: "payload".into() };
+        let mut section = Section::new("Gossip: encrypted packets");
+        for (label, receiver) in [("unbound", None), ("bound to a boot number", Some(4))] {
+            let mut packet = encode_header(ClusterHash::from_bits(7), Uuid::from_bytes([0xaa; 16]));
+            packet.extend_from_slice(&message.encode());
+            crypto.seal_packet(&mut packet, receiver);
+            section.bytes(label, packet);
+        }
+        section.assert_reviewed();
+    }
+}

@@ -301,3 +301,20 @@ async fn a_stream_without_keys_detects_lost_and_repeated_records() {
         assert_eq!(end.unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 }
+
+#[tokio::test]
+async fn streams_keep_their_layout() {
+    let (mut here, mut there) = duplex(1 << 10);
+    // Without a response, the handshake ends after its first message.
+    there.shutdown().await.unwrap();
+    assert!(run_initiator_handshake(&mut here, &key(), &preface()).await.is_err());
+    let mut first = [0; FIRST_MESSAGE_LEN];
+    there.read_exact(&mut first).await.unwrap();
+    let plain = records(&mut Channel::with_checksums(&Arc::default()), &[b"first", b"second"]);
+    let mut section = muster_test_support::formats::Section::new("Streams");
+    section
+        .bytes("two unencrypted records", plain.concat())
+        .bytes("the header of an encrypted stream", &first[..HEADER_LEN])
+        .text("its handshake", &format!("{PATTERN}, {FIRST_MESSAGE_LEN} and {SECOND_MESSAGE_LEN} bytes"));
+    section.assert_reviewed();
+}
