@@ -180,7 +180,7 @@ fn retried_writes(cluster: &Cluster) -> [(&'static str, Call); 2] {
 async fn write_fixture(to: &Path) {
     let mut cluster = Cluster::start(2).await;
     let dir = cluster.nodes[0].dir().to_owned();
-    // With the default, a node whose clock is years ahead would drop the history.
+    // The history must be kept at any age.
     let keep = json!({"value": "36500d"}).to_string();
     let configure = cluster.http.put(cluster.nodes[0].url("/cluster/config/history_keep"), keep);
     configure.header("Content-Type", "application/json").ok().await;

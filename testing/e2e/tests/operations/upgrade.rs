@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use muster_api::lease::Holder;
 use muster_client::{Client, Credentials, Login};
-use muster_e2e::cli::{muster, system};
+use muster_e2e::cli::{muster, slow_system, system};
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
 use muster_e2e::http::{Http, Response};
 use muster_e2e::{Cluster, History, Load, Plan, TestDir, binaries, etcd, eventually};
 use muster_etcd_wire::messages::RangeRequest;
-use serde_json::json;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 /// 10 s more than programs of the previous release need to stop.
@@ -219,9 +219,12 @@ async fn users_retries_and_locks_survive_a_rolling_upgrade() {
     let first = in_session(&cluster, 0).await.revision();
     let holder: Holder =
         cluster.http.post(cluster.nodes[0].url("/locks/held"), &json!({"ttl": "1h"})).ok().await.json();
+    let issued: Value = cluster.http.post(cluster.nodes[0].url("/login"), &json!({})).ok().await.json();
+    let with_token = Http::logged_in(&Login::Token(issued["token"].as_str().unwrap().to_owned()));
     let mut histories = Vec::new();
     for node in 0..3 {
         histories.extend(replaced(&mut cluster, node, binaries::program("muster-node"), &format!("up{node}")).await);
+        with_token.get(cluster.nodes[node].url("/kv/early")).ok().await;
         assert_eq!(in_session(&cluster, node).await.revision(), first);
         assert_eq!(cluster.http.get(cluster.nodes[node].url("/locks/held")).ok().await.json::<Holder>(), holder);
         Http::logged_in(&login("writer")).put(cluster.nodes[node].url("/kv/forbidden"), "").expect(403).await;
@@ -347,7 +350,9 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     cluster.nodes[2].kill();
     cluster.nodes[2].wipe();
     cluster.start_all().await;
-    run(&cluster, &["wait", "safe-to-stop"]).await.exits(0);
+    // The ring's slots move to that node at a low priority, which takes minutes on a busy machine.
+    let wait = ["-e", &cluster.endpoint(0), "wait", "safe-to-stop"];
+    slow_system(binaries::program("muster").to_str().unwrap(), &wait).await.exits(0);
 
     histories.extend(roll(&mut cluster, false, "down").await);
     serves(&cluster, "back").await;
