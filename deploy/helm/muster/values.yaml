@@ -24,7 +24,7 @@ auth:
   enabled: true
   # More names for the nodes' certificates, such as that of a load balancer.
   extraHosts: []
-# Host names that HTTP clients use besides those of the Services and auth.extraHosts, such as that of an Ingress.
+# Host names that an open cluster accepts besides those of the Services, such as that of an Ingress.
 allowedHosts: []
 # The networks that a cluster serves until it enforces a secret. They must include all pods, whose addresses need not be
 # private. Narrow this list before you expose an open cluster outside Kubernetes.

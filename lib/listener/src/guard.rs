@@ -11,7 +11,9 @@
 //!
 //! | server | accepts IP addresses, `localhost`, its own names, and |
 //! |---|---|
-//! | on loopback, or with `--allowed-hosts` | the names in that flag |
+//! | on loopback | the names in `--allowed-hosts` |
+//! | otherwise, with a secret | every name, because a page would need a certificate for its own |
+//! | otherwise, with `--allowed-hosts` | the names in that flag |
 //! | otherwise, if it needs no credentials | the names that nobody can register in the public DNS |
 //! | otherwise | every name |
 //!
@@ -44,8 +46,7 @@ static REFUSED_HOSTS: LogRateLimit = LogRateLimit::new();
 pub(crate) struct RequestGuard {
     /// The host names that requests may always use.
     names: Vec<String>,
-    /// Whether those are the only names, even if the server needs credentials.
-    is_strict: bool,
+    is_on_loopback: bool,
     /// Whether the port serves only health checks and metrics.
     is_for_metrics: bool,
 }
@@ -53,18 +54,18 @@ pub(crate) struct RequestGuard {
 impl RequestGuard {
     /// Creates the guard for a server that listens on `address`.
     pub(crate) fn new(address: SocketAddr, site: &SiteConfig) -> Self {
-        let is_strict = address.ip().to_canonical().is_loopback() || !site.allowed_hosts.is_empty();
+        let is_on_loopback = address.ip().to_canonical().is_loopback();
         let mut names = [&site.host_names[..], &site.allowed_hosts, &["localhost".to_owned()]].concat();
-        if !is_strict {
+        if !is_on_loopback && site.allowed_hosts.is_empty() {
             names.push(rustix::system::uname().nodename().to_string_lossy().into_owned());
             names.extend(site.tls.iter().flat_map(Tls::names).cloned());
         }
-        Self { names, is_strict, is_for_metrics: false }
+        Self { names, is_on_loopback, is_for_metrics: false }
     }
 
     /// Creates the guard for `--metrics-http`.
     pub(crate) fn for_metrics() -> Self {
-        Self { names: Vec::new(), is_strict: false, is_for_metrics: true }
+        Self { names: Vec::new(), is_on_loopback: false, is_for_metrics: true }
     }
 
     /// Returns an error response if the request must be rejected: for missing TLS or credentials, its source address, an
@@ -127,7 +128,11 @@ impl RequestGuard {
             // With a final dot, a single label is a top-level domain.
             None => name == relative,
         };
-        !self.is_strict && (is_private || site.needs_credentials())
+        match (self.is_on_loopback, site.allowed_hosts.is_empty()) {
+            (true, _) => false,
+            (false, false) => site.tls.as_ref().is_some_and(Tls::is_secret_enforced),
+            (false, true) => is_private || site.needs_credentials(),
+        }
     }
 }
 
@@ -238,14 +243,20 @@ mod tests {
     use std::sync::Arc;
 
     use actix_web::http::header::HeaderValue;
+    use muster_secret::Secrets;
 
     use super::*;
+    use crate::TlsFlags;
 
     #[test]
     fn a_server_accepts_the_host_names_of_its_kind() {
         let open = SiteConfig { host_names: vec!["Node.example".to_owned()], ..SiteConfig::default() };
         let with_login = SiteConfig { needs_login: Some(Arc::new(|| true)), ..open.clone() };
         let with_flag = SiteConfig { allowed_hosts: vec!["db.example".to_owned()], ..with_login.clone() };
+        let secret = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&secret, Secrets::generate(false).unwrap().to_text()).unwrap();
+        let tls = TlsFlags { secret: Some(secret.path().to_owned()), ..TlsFlags::default() }.load_tls(&[]).unwrap();
+        let with_secret = SiteConfig { tls, ..with_flag.clone() };
         let own = " localhost LOCALHOST:8050 localhost.:8050 127.0.0.9:1 [::1]:8050 10.0.0.1 node.example:1";
         let private =
             "n1 registry:8080 a.localhost nas.LOCAL db.shop.svc db.shop.svc.cluster.local. host.docker.internal:1";
@@ -257,6 +268,8 @@ mod tests {
             ("10.0.0.1:1", &open, [true, false]),
             ("0.0.0.0:1", &with_login, [true, true]),
             ("0.0.0.0:1", &with_flag, [false, false]),
+            ("0.0.0.0:1", &with_secret, [true, true]),
+            ("127.0.0.1:1", &with_secret, [false, false]),
             ("127.0.1.1:1", &open, [false, false]),
             ("[::1]:1", &with_login, [false, false]),
             ("[::ffff:127.0.0.1]:1", &open, [false, false]),

@@ -1,9 +1,10 @@
 //! Reports this node's security settings, and decides when authentication must or may be enabled.
 
+use std::net::SocketAddr;
 use std::sync::Weak;
 use std::time::{Duration, UNIX_EPOCH};
 
-use muster_api::cluster::Security;
+use muster_api::cluster::{Member, MemberState, Security};
 use muster_api::users::ROOT;
 use muster_common::tasks::join_all;
 use muster_doctor::views::{NodeView, current_members};
@@ -69,20 +70,32 @@ pub(super) async fn change_users(
 /// Fails if a node would no longer trust the address of a member once authentication is enabled. That depends on each
 /// node's flags, so the applier cannot decide it. A node that is down checks it when it starts.
 async fn check_members_trust_each_other(app: &AppState) -> Result<(), AdminError> {
-    let members = app.reporter.members().members;
-    let others = current_members(&members).filter(|member| member.id != app.identity.node_id());
-    let views = join_all(others.map(|member| app.inspector.query_node::<NodeView>(member.id, InspectRequest::View {})));
-    let statuses = views.await.into_iter().flatten().flat_map(|view| view.status);
-    let mut nodes = vec![("this node".to_owned(), app.reporter.peer_security())];
-    nodes.extend(statuses.map(|status| (status.name, status.security)));
-    match nodes.into_iter().find(|(_, security)| !security.untrusted_members.is_empty()) {
-        None => Ok(()),
-        Some((name, security)) => Err(AdminError::Conflict(format!(
+    let check = |name: &str, security: Security| match security.untrusted_members.join(" and ") {
+        none if none.is_empty() => Ok(()),
+        members => Err(AdminError::Conflict(format!(
             "cannot enable authentication: a node with users and no secret trusts no network, so {name} would be cut \
-             off from {}; nothing was changed. {USERS_ADVICE}",
-            security.untrusted_members.join(" and ")
+             off from {members}; nothing was changed. {USERS_ADVICE}"
         ))),
+    };
+    check("this node", app.reporter.peer_security())?;
+    let members = app.reporter.members().members;
+    let is_remote = |peer: &str| peer.parse::<SocketAddr>().is_ok_and(|at| !at.ip().to_canonical().is_loopback());
+    if !current_members(&members).any(|member| is_remote(&member.peer)) {
+        return Ok(());
     }
+    let is_asked =
+        |it: &&Member| it.id != app.identity.node_id() && it.role.is_some() && it.state == MemberState::Alive;
+    let asked = current_members(&members).filter(is_asked).map(async |member| {
+        let view = app.inspector.query_node::<NodeView>(member.id, InspectRequest::View {}).await;
+        let status = view.map_err(|error| error.to_string()).and_then(|view| view.status).map_err(|why| {
+            AdminError::NotReady(format!(
+                "cannot enable authentication yet: failed to ask {} which networks it allows ({why}); nothing was changed",
+                member.name
+            ))
+        });
+        check(&member.name, status?.security)
+    });
+    join_all(asked).await.into_iter().collect()
 }
 
 /// Returns the `security` section of `/cluster/status`.

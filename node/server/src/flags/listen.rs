@@ -9,7 +9,7 @@
 //! | lone, and its clients need credentials | all addresses | loopback, because whoever joins gets all data |
 //! | the same, with `--allowed-networks` | all addresses | the host of the client port |
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::Flags;
 
@@ -21,6 +21,8 @@ const PEER_PORT: u16 = 8051;
 pub(crate) struct DataFacts {
     /// Whether it records a member at another address than loopback.
     pub(crate) has_remote_members: bool,
+    /// Whether one of those addresses is an IPv6 address.
+    pub(crate) has_ipv6_members: bool,
     /// Whether authentication is enabled.
     pub(crate) has_users: bool,
 }
@@ -53,7 +55,10 @@ impl Flags {
 
     /// Returns `--peer`, or its default.
     pub(crate) fn peer_address(&self) -> SocketAddr {
-        let host = if !self.is_lone() {
+        // While the node was lone, members may have joined it through the IPv6 address of `--http`.
+        let host = if self.data.has_ipv6_members && self.http_address().is_ipv6() {
+            Ipv6Addr::UNSPECIFIED.into()
+        } else if !self.is_lone() {
             Ipv4Addr::UNSPECIFIED.into()
         } else if self.needs_credentials() && !self.allowed_networks.is_explicit() {
             Ipv4Addr::LOCALHOST.into()
@@ -105,6 +110,8 @@ mod tests {
             ("--allowed-networks 10.0.0.0/8", users, "0.0.0.0:8050 0.0.0.0:8051"),
             ("", members, "0.0.0.0:8050 0.0.0.0:8051"),
             ("--http 127.0.0.1:1", members, "127.0.0.1:1 0.0.0.0:8051"),
+            ("--http [::]:1", members, "[::]:1 0.0.0.0:8051"),
+            ("--http [fd00::1]:1", DataFacts { has_ipv6_members: true, ..members }, "[fd00::1]:1 [::]:8051"),
             ("--secret file", users, "0.0.0.0:8050 0.0.0.0:8051"),
             ("-r http://registry", empty, "0.0.0.0:8050 0.0.0.0:8051"),
             ("--join n2:8051", empty, "0.0.0.0:8050 0.0.0.0:8051"),

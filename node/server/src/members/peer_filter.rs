@@ -97,7 +97,7 @@ impl PeerFilter {
         let address = address.to_canonical();
         let has_users = self.has_users();
         if self.is_in_networks(address, has_users)
-            || self.recorded_members.contains(&address)
+            || (self.recorded_members.contains(&address) && self.has_unlocated_members())
             || self.member_addresses().iter().any(|(_, member)| *member == address)
         {
             return true;
@@ -110,6 +110,17 @@ impl PeerFilter {
             );
         }
         false
+    }
+
+    /// Waits until a change of the users shuts out `address`.
+    pub(crate) async fn wait_until_disallowed(&self, address: IpAddr) {
+        let mut users = self.users.clone();
+        while users.changed().await.is_ok() {
+            if !self.allows(address) {
+                return;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Returns a recorded member that the module's table does not cover.
@@ -132,9 +143,7 @@ impl PeerFilter {
         let mut members = self.member_addresses();
         members.retain(|(_, address)| !self.is_in_networks(*address, has_users));
         let mut named = Vec::from_iter(members.iter().map(|(id, address)| format!("{} at {address}", view.name(*id))));
-        // Gossip does not know the members that have been down since this node started.
-        let list = view.member_list();
-        if view.voters().union(&view.learners()).any(|id| *id != view.me() && !list.members.contains_key(id)) {
+        if self.has_unlocated_members() {
             let is_new = |address: &&IpAddr| members.iter().all(|(_, known)| known != *address);
             let recorded = self.recorded_members.iter().filter(is_new);
             let excluded = recorded.filter(|address| !self.is_in_networks(**address, has_users));
@@ -172,6 +181,14 @@ impl PeerFilter {
         }
     }
 
+    /// Whether only the data directory may know the address of a member, because gossip has not met it since the start.
+    /// Otherwise a recorded address may have a new owner.
+    fn has_unlocated_members(&self) -> bool {
+        let Some(view) = self.view() else { return true };
+        let list = view.member_list();
+        view.voters().union(&view.learners()).any(|id| *id != view.me() && !list.members.contains_key(id))
+    }
+
     /// Returns each known address of the other members.
     fn member_addresses(&self) -> BTreeSet<(Uuid, IpAddr)> {
         let Some(view) = self.view() else { return BTreeSet::new() };
@@ -190,11 +207,12 @@ impl PeerFilter {
 pub(crate) fn read_recorded_members(dir: &Path) -> BTreeSet<IpAddr> {
     let Ok((identity, _)) = Identity::read(dir) else { return BTreeSet::new() };
     let addresses = BTreeSet::from_iter(identity.member_addresses().map(|address| address.ip().to_canonical()));
-    // The last saved peers outlast their nodes. If this node was the only voter, they are either learners or gone.
-    let has_no_learners = || {
+    // The saved addresses outlast their nodes, as after a retirement or a recovery. Reading the log is slow, so ask it
+    // only if this node may be alone.
+    let is_only_member = || {
         let contents = StoppedReplica::read(dir).ok().and_then(|replica| offline::read_disk_contents(&replica).ok());
         contents.is_some_and(|contents| contents.voters.len() + contents.learners.len() == 1)
     };
     let has_remote_peers = addresses.iter().any(|address| !address.is_loopback());
-    if has_remote_peers && identity.is_only_voter() && has_no_learners() { BTreeSet::new() } else { addresses }
+    if has_remote_peers && !identity.knows_other_voters() && is_only_member() { BTreeSet::new() } else { addresses }
 }

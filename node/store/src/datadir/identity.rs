@@ -419,11 +419,6 @@ impl Identity {
         self.content.voters.values().copied().chain(self.content.peers.iter().flat_map(|peer| peer.parse()))
     }
 
-    /// Whether this node was the only voter when it last ran.
-    pub fn is_only_voter(&self) -> bool {
-        self.content.is_only_voter
-    }
-
     /// Whether the cluster had other voters when this node last ran, as far as this file can tell.
     pub fn knows_other_voters(&self) -> bool {
         !self.content.is_only_voter && !self.content.peers.is_empty()

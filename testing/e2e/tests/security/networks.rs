@@ -271,6 +271,27 @@ async fn users_keep_out_the_nodes_of_a_private_network() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_first_node_keeps_its_members_until_they_are_retired() {
+    let mut site = Site::new(2).await;
+    site.add("--http [::]:8050").start().await;
+    site.add("--peer [fd00::2]:8051 --join [fd00::1]:8051").start().await;
+    site.muster(0, &["wait", "voters=2"]).await.exits(0);
+    site.cluster.nodes[0].stop().await;
+    site.restart(0, "").await;
+
+    // The next owner of a retired member's address is a stranger.
+    site.muster(0, &["cluster", "retire", "n2"]).await.exits(0);
+    site.cluster.nodes[1].kill();
+    site.cluster.nodes[1].wipe();
+    let has_users = async || site.add_root(0).await.contains(r#""enabled":true"#);
+    eventually("authentication", SOON, async || has_users().await.then_some(())).await;
+    site.cluster.nodes[1].start().await;
+    site.wait_for_log(1, "Give every node --allowed-networks").await;
+    assert_eq!(site.cluster.status(1).await.cluster_id, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_open_node_refuses_host_names_that_a_web_page_can_use() {
     let mut cluster = Plan::new(1).without_registry().lay();
     cluster.nodes[0].set_http(([0; 4], 0).into());

@@ -222,7 +222,7 @@ pub enum AdminRefusal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peers::greeting::{ClusterInfo, Hello, Welcome};
+    use crate::peers::greeting::{ClusterInfo, Hello, MissingMember, Welcome};
     use crate::peers::tagged::describe;
     use crate::raft::types::{NodeId, to_raft_log_id};
     use crate::raft::wire::node_report::NodeReport;
@@ -264,13 +264,17 @@ mod tests {
             ControlResponse::CompareLog { comparison: LogComparison::Contradicts(position) },
             ControlResponse::Probe(Box::new(probed)),
         ];
+        let missing =
+            MissingMember { name: "n1".to_owned(), cluster: id, created: 1, missed_by: ([10, 0, 0, 2], 1).into() };
         let welcomes = [
             Welcome::Granted {},
             Welcome::OtherCluster(ClusterInfo { id, replaces: vec![id], ..ClusterInfo::default() }),
+            Welcome::OtherCluster(ClusterInfo { is_accidental: true, ..ClusterInfo::default() }),
             Welcome::NotReady { why: "why".to_owned() },
         ];
         let lines = [
             describe(Hello { cluster_id: Some(id), ..Hello::default() }),
+            describe(Hello { cluster_id: None, missing_member: Some(missing) }),
             welcomes.map(describe).concat(),
             calls.map(describe).concat(),
             responses.map(describe).concat(),

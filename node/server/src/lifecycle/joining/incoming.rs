@@ -101,6 +101,7 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
         Err(error) => Welcome::NotReady { why: error.to_string() },
     };
     greeting::send_welcome(&mut stream, &welcome).await?;
+    let address = stream.address().ip();
     let serving = async {
         match welcome {
             Welcome::Granted {} if kind == RING_STREAM => ring.serve_connection(from, stream).await,
@@ -117,5 +118,6 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
         biased;
         served = serving => served,
         true = is_refused => Ok(()),
+        () = context.peer_filter.wait_until_disallowed(address) => Ok(()),
     }
 }
