@@ -34,6 +34,7 @@ use crate::child::TerminationSignals;
 use crate::connect::{self, ConnectOptions};
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
+use crate::survey::NODE_TIMEOUT;
 
 /// In etcd's API, using this as both the key and the range end selects all keys.
 const ALL_KEYS: Bytes = Bytes::from_static(&[0]);
@@ -127,8 +128,19 @@ impl Import {
         }
         let mut etcd = RetryingClient::for_etcd(self.from_etcd, credentials);
         let client = connect.build_client()?;
-        client.admin().members().await?;
-        let mut muster = RetryingClient::for_muster(client.endpoints(), connect.load_credentials()?);
+        let cluster = client.admin().members().await?.cluster_id;
+        // A call of etcd's API cannot name its cluster, so use only the addresses at which this cluster responds.
+        let mut nodes = Vec::new();
+        for url in client.endpoints() {
+            let members = timeout(NODE_TIMEOUT, client.at(&url)?.admin().members()).await;
+            if matches!(members, Ok(Ok(members)) if members.cluster_id == cluster) {
+                nodes.push(url);
+            }
+        }
+        if nodes.is_empty() {
+            return Err(Failure::new(Status::Unavailable, "no node of the cluster responds; nothing was changed"));
+        }
+        let mut muster = RetryingClient::for_muster(nodes, connect.load_credentials()?);
 
         // Before changing anything, check that etcd and Muster are different clusters, and that Muster is empty unless
         // `--replace` is given.

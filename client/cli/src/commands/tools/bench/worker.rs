@@ -204,14 +204,14 @@ mod tests {
     fn requests_are_whole() {
         let mut request = Vec::new();
         plan().encode_put(7, &mut request);
-        let expected = "PUT /kv/muster-bench%2F00000007 HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\nxy";
+        let expected = "PUT /kv/muster-bench%2F00000007 HTTP/1.1\r\nHost: localhost\r\nSec-Muster-Client: 1\r\nContent-Length: 2\r\n\r\nxy";
         assert_eq!(String::from_utf8_lossy(&request), expected);
         BenchPlan { session: Some(Session::new(1)), ..plan() }.encode_put(7, &mut request);
         let expected =
             "PUT /kv/muster-bench%2F00000007?session=00000000000000000000000000000001-1-1&timeout=1800ms HTTP/1.1\r\n";
         assert!(String::from_utf8_lossy(&request).starts_with(expected));
         plan().encode_get(7, &mut request);
-        let expected = "GET /kv/muster-bench%2F00000007?consistency=linearizable HTTP/1.1\r\nHost: localhost\r\n\r\n";
+        let expected = "GET /kv/muster-bench%2F00000007?consistency=linearizable HTTP/1.1\r\nHost: localhost\r\nSec-Muster-Client: 1\r\n\r\n";
         assert_eq!(String::from_utf8_lossy(&request), expected);
     }
 
