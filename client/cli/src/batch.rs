@@ -153,7 +153,11 @@ pub(crate) async fn is_ttl_of_key(client: &Client, lease: LeaseId, key: &Key) ->
     let missing = LeaseId(NonZeroU64::MIN | (rand::random::<u64>() >> 1));
     let neighbor = Key::from([key.as_bytes(), b"\0"].concat());
     match client.txn().then(put(key.clone(), lease)).then(put(neighbor, missing)).await {
-        Err(Error::Refused { code, .. }) => Ok(code == ErrorCode::Conflict),
+        Err(Error::Refused { code: ErrorCode::Conflict, .. }) => Ok(true),
+        // The user may lack the permission for the neighbor, or its name may be too long. Only the real write tells then.
+        Err(Error::Refused { code: ErrorCode::NotFound | ErrorCode::Forbidden | ErrorCode::BadRequest, .. }) => {
+            Ok(false)
+        }
         other => other.map(|_| false),
     }
 }
