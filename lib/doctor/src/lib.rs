@@ -27,8 +27,8 @@ pub const FENCED_ADVICE: &str = "To join the successor, save any writes that onl
 /// The advice for a node that has returned without its disk, and bootstrapped a second cluster. The nodes print it too.
 pub const LOST_DISK_ADVICE: &str = "If its data directory is only not mounted, stop the node, mount it, and start the \
     node. To join the older cluster without that disk, save any new writes with `muster backup --stale`, stop the node, \
-    run `muster-node rejoin`, and start it with --join. To start over instead, stop the older cluster's nodes and run \
-    `muster-node unfence`, or use an empty directory and another --cluster. See docs/operations/identity.md.";
+    run `muster-node rejoin --data-dir DIR`, and start it with --join. To start over instead, stop the older cluster's nodes and run \
+    `muster-node unfence --data-dir DIR`, or use an empty directory and another --cluster. See docs/operations/identity.md.";
 
 /// The procedure for a cluster in which too many nodes have rolled-back or diverged disks. The nodes print it too.
 pub const RESTORED_DISKS_ADVICE: &str = "Bring back the current disks if you have them. Otherwise: (1) Stop the \

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Weak;
 use std::time::{Duration, UNIX_EPOCH};
 
-use muster_api::cluster::{Member, MemberState, Security};
+use muster_api::cluster::Security;
 use muster_api::users::ROOT;
 use muster_common::tasks::join_all;
 use muster_doctor::views::{NodeView, current_members};
@@ -68,7 +68,7 @@ pub(super) async fn change_users(
 }
 
 /// Fails if a node would no longer trust the address of a member once authentication is enabled. That depends on each
-/// node's flags, so the applier cannot decide it. A node that is down checks it when it starts.
+/// node's flags, so the applier cannot decide it. A member that cannot be asked might not start again.
 async fn check_members_trust_each_other(app: &AppState) -> Result<(), AdminError> {
     let check = |name: &str, security: Security| match security.untrusted_members.join(" and ") {
         none if none.is_empty() => Ok(()),
@@ -83,17 +83,19 @@ async fn check_members_trust_each_other(app: &AppState) -> Result<(), AdminError
     if !current_members(&members).any(|member| is_remote(&member.peer)) {
         return Ok(());
     }
-    let is_asked =
-        |it: &&Member| it.id != app.identity.node_id() && it.role.is_some() && it.state == MemberState::Alive;
-    let asked = current_members(&members).filter(is_asked).map(async |member| {
-        let view = app.inspector.query_node::<NodeView>(member.id, InspectRequest::View {}).await;
+    // Right after a start, the list of members lacks the voters that are down.
+    let mut others = app.reporter.voter_names();
+    others.extend(current_members(&members).filter(|it| it.role.is_some()).map(|it| (it.id, it.name.clone())));
+    others.remove(&app.identity.node_id());
+    let asked = others.into_iter().map(async |(id, name)| {
+        let view = app.inspector.query_node::<NodeView>(id, InspectRequest::View {}).await;
         let status = view.map_err(|error| error.to_string()).and_then(|view| view.status).map_err(|why| {
-            AdminError::NotReady(format!(
-                "cannot enable authentication yet: failed to ask {} which networks it allows ({why}); nothing was changed",
-                member.name
+            AdminError::Conflict(format!(
+                "cannot enable authentication: failed to ask {name} which networks it allows ({why}); nothing was \
+                 changed. Start or retire that node, and try again"
             ))
         });
-        check(&member.name, status?.security)
+        check(&name, status?.security)
     });
     join_all(asked).await.into_iter().collect()
 }

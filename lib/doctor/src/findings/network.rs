@@ -360,7 +360,9 @@ fn is_standing_by(node: &NodeView) -> bool {
 
 fn advice_for_request_error(kind: FailureKind) -> &'static str {
     match kind {
-        FailureKind::Credentials => "Check your --secret, --profile or --user, and the clocks of both machines.",
+        FailureKind::Credentials => {
+            "Check your --secret, --profile or --user, the clocks of both machines, and an open server's --allowed-networks."
+        }
         FailureKind::ConnectionRefused => "Nothing is listening on that address. Start the node, or check its log.",
         FailureKind::Timeout => "Check that the node is running. If it is, check its log and its network.",
         FailureKind::OtherCluster => "Leave the new owner as it is, and use another address.",

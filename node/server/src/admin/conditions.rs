@@ -128,7 +128,7 @@ impl Reporter {
         let lost_registries = self.registries.iter().flat_map(|state| state.borrow().lost_registries.clone());
         for (url, error) in lost_registries {
             let advice = "The cluster keeps running, but new nodes and new clients cannot find it through this registry. \
-                Start the registry, or correct --registry-address.";
+                Start the registry, or correct --registry-address or the registry's --allowed-networks.";
             all.push(Code::REGISTRY_UNREACHABLE.warning(format!("cannot register with {url}: {error}"), advice));
         }
         for (id, member) in self.view.member_list().members.iter().filter(|(_, member)| member.state.is_live()) {

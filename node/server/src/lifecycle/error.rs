@@ -93,7 +93,7 @@ pub enum StartError {
     Security(#[from] SecurityError),
     /// The node would not talk to the member at this address.
     #[error(
-        "this node has a member at {0}, but without a secret it talks only to its allowed networks, which are the \
+        "this node has a member at {0}, but until it enforces a secret it talks only to its allowed networks, which are the \
          private ones by default; nothing was changed. {NETWORKS_ADVICE}"
     )]
     MemberNotAllowed(IpAddr),

@@ -33,7 +33,8 @@ use super::peer_keys::PeerKeys;
 /// The two ways to have both users, and members on other machines.
 pub const USERS_ADVICE: &str = "Either secure the cluster with a secret (see \"Securing an open cluster\" in \
     docs/operations/secret.md), or give every node MUSTER_ALLOWED_NETWORKS (--allowed-networks) with the addresses of \
-    the nodes. Any host in those networks can join and read all data";
+    the nodes. Any host in those networks can join and read all data. While authentication is off, the list must have \
+    the clients too";
 /// The two ways to have members outside the private networks.
 pub(crate) const NETWORKS_ADVICE: &str = "Add the addresses of all nodes and clients to MUSTER_ALLOWED_NETWORKS \
     (--allowed-networks) on every node, and consider securing the cluster with a secret (docs/operations/secret.md)";

@@ -230,6 +230,9 @@ async fn users_keep_out_the_nodes_of_a_private_network() {
     site.muster(0, &["put", "k", "v"]).await.exits(0);
     let refused = site.add_root(0).await;
     assert!(refused.contains("n2 would be cut off from n1"), "{refused}");
+    site.cluster.nodes[1].kill();
+    let refused = site.add_root(0).await;
+    assert!(refused.contains("failed to ask n2"), "{refused}");
     site.restart(1, &both).await;
     site.muster(1, &["put", "k", "v"]).await.exits(0);
     assert!(site.add_root(0).await.contains(r#""enabled":true"#));

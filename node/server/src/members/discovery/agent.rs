@@ -313,7 +313,7 @@ impl Agent {
             (before, LastResponse::Failed(reason)) if *before != last && failure == Some(FailureKind::Credentials) => {
                 warn!(
                     event = "registry_unreachable", registry = url, error:% = reason;
-                    "registry {url} and this node do not accept each other's credentials ({reason}); retrying"
+                    "registry {url} and this node do not accept each other ({reason}); retrying"
                 );
             }
             (LastResponse::Pending, LastResponse::Failed(reason)) => {
