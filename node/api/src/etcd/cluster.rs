@@ -14,6 +14,7 @@ use muster_etcd_wire::messages::{
 };
 use muster_etcd_wire::{Code, Status};
 use muster_server::service::backup::BackupOptions;
+use muster_store::model::backup::KeyRecord;
 use muster_store::model::{Freshness, Keys, ReadError};
 use muster_store::state::Reader;
 use tokio::time::{Instant, sleep};
@@ -161,7 +162,7 @@ pub(super) async fn hash_keys(call: &Call, request: HashRequest) -> Result<HashR
         let mut hasher = crc32fast::Hasher::new();
         let unencodable = |error| ReadError::Storage(format!("failed to encode a key: {error}"));
         reader.view_at_revision(revision)?.scan(&Keys::ALL, None, |row| {
-            hasher.update(&postcard::to_stdvec(&(row.key, row.read()?)).map_err(unencodable)?);
+            hasher.update(&postcard::to_stdvec(&(row.key, KeyRecord::from(row.read()?))).map_err(unencodable)?);
             Ok(Continue(()))
         })?;
         Ok(hasher.finalize())

@@ -273,6 +273,7 @@ mod tests {
         section.layout::<RingCall>("stream 19, request").layout::<RingResponse>("stream 19, response");
         section.variants::<CausalContext>().variants::<Consistency>().variants::<DedupStatus>();
         section.variants::<Result<KeyState, RingError>>().variants::<RingError>();
+        section.bytes("hash of a key", muster_ring_core::layout::hash_key(Uuid::from_u128(1), b"key").to_be_bytes());
         section.refers_to(&["Dot", "Duration", "Metadata", "Record"]);
         section.assert_reviewed();
     }

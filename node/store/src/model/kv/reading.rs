@@ -26,7 +26,7 @@ impl Freshness {
 }
 
 /// A value with its revisions.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Versioned {
     /// The bytes of the value.
     pub value: Bytes,
