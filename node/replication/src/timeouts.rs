@@ -93,7 +93,7 @@ impl Timeouts {
 
     /// Returns the time without contact to a leader after which a node may have missed changes. A normal election takes
     /// less.
-    pub(crate) fn contact_gap(self) -> Duration {
+    pub fn contact_gap(self) -> Duration {
         Duration::from_secs(1).max(self.quorum())
     }
 

@@ -60,8 +60,8 @@ pub(super) const VERSION: &str = "3.6.0";
 /// The maximum time that the server lets a call wait, as in etcd. A client with a later deadline then still has time to
 /// try another node.
 const MAX_WAIT: Duration = Duration::from_secs(7);
-/// How long a call with the `hasleader` flag waits for a leader before it fails. This is longer than a normal election.
-const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a call with the `hasleader` flag checks whether there is a leader again.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The size limit for each request in a client stream. It is enough for a watch request with two maximum-length keys.
 const MAX_STREAMED_REQUEST_BYTES: usize = 64 << 10;
 /// The request size limit for an unauthenticated client.
@@ -215,8 +215,13 @@ async fn authorize_and_run_call<R>(
 
     // Wait until this node can serve the call. If the client set `hasleader` and there is no leader, wait only briefly,
     // so that the client can fail over to another node.
-    let wait =
-        || if needs_leader && app.keyspace.leader().is_none() { timeout.min(NO_LEADER_TIMEOUT) } else { timeout };
+    let wait = || {
+        if needs_leader && app.keyspace.leader().is_none() {
+            timeout.min(app.keyspace.election_time())
+        } else {
+            timeout
+        }
+    };
     admission::admit_call(app, class, peer, credentials, wait).await?;
     if needs_leader && app.keyspace.leader().is_none() {
         let _permit = app.load_limits.acquire_unauthenticated_wait_permit(peer)?;
@@ -354,21 +359,21 @@ async fn dispatch_to_handler(call: &Call, method: Method, request: Bytes) -> Res
     }
 }
 
-/// Waits for a leader, for up to [`NO_LEADER_TIMEOUT`].
+/// Waits for a leader, for as long as a normal election may take.
 async fn wait_for_leader(app: &AppState) -> Result<(), Status> {
-    let until = Instant::now() + NO_LEADER_TIMEOUT;
+    let until = Instant::now() + app.keyspace.election_time();
     while app.keyspace.leader().is_none() {
         app.keyspace.check_not_fenced().map_err(to_status)?;
         if Instant::now() >= until {
             return Err(Status::NO_LEADER);
         }
-        sleep(NO_LEADER_TIMEOUT / 50).await;
+        sleep(LEADER_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Ends the streams that need a leader whenever this node has had none for [`NO_LEADER_TIMEOUT`]. Runs until the server
-/// has stopped.
+/// Ends the streams that need a leader whenever this node has had none for longer than a normal election. Runs until the
+/// server has stopped.
 pub(super) async fn end_streams_without_leader(app: Weak<AppState>) {
     while let Some(app) = app.upgrade() {
         tokio::select! {
@@ -376,8 +381,9 @@ pub(super) async fn end_streams_without_leader(app: Weak<AppState>) {
             _ = app.keyspace.wait_until_closed() => return,
             found = wait_for_leader(&app) => if found.is_err() { app.etcd.leader_lost.notify_waiters() },
         }
+        let pause = app.keyspace.election_time() / 2;
         drop(app);
-        sleep(NO_LEADER_TIMEOUT / 2).await;
+        sleep(pause).await;
     }
 }
 

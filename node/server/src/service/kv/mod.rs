@@ -145,6 +145,11 @@ impl Keyspace {
         self.view.leader()
     }
 
+    /// Returns an upper bound on the duration of a normal election.
+    pub fn election_time(&self) -> Duration {
+        self.view.timeouts.contact_gap()
+    }
+
     /// Returns the cluster's wall-clock time.
     pub fn clock(&self) -> &Arc<ClusterClock> {
         &self.view.clock
