@@ -1,5 +1,5 @@
 # What .ci/run and .ci/release share. A step is a function named `step_NAME`. Its exit status 77 means that this machine
-# cannot run it, and 78 that there is nothing to check yet.
+# cannot run it.
 # shellcheck shell=bash disable=SC2034
 
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
@@ -16,11 +16,6 @@ torture_tests='test(/^faults::torture::no_write_is_lost_(when_processes|in_netwo
 skip() { # skip REASON: ends the step
     echo "skipped: $1"
     exit 77
-}
-
-does_not_apply() { # does_not_apply REASON: ends the step, which is listed as skipped, but fails no run
-    echo "skipped: $1"
-    exit 78
 }
 
 build() { # build COMMAND...: compiles or installs something. The summary lists this time apart from that of the checks.
@@ -107,7 +102,6 @@ run_step() { # run_step NAME: sets `line` to the step's line of the summary
     case $? in
         0) verdict=passed ;;
         77) verdict=SKIPPED ;;
-        78) verdict=skipped ;;
         *) verdict=FAILED ;;
     esac
     set -e
