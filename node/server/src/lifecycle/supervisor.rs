@@ -181,9 +181,8 @@ impl<P: ClientPort> Supervisor<P> {
         if is_start {
             exposure::check_members_are_allowed(&self.flags, self.peer_keys.as_ref(), &members)?;
         }
-        let mut remote = members.iter().filter(|address| !address.is_loopback()).peekable();
-        self.flags.data.has_remote_members = remote.peek().is_some();
-        self.flags.data.has_ipv6_members = remote.any(IpAddr::is_ipv6);
+        self.flags.data.has_remote_members = members.iter().any(|address| !address.is_loopback());
+        self.flags.data.has_ipv6_members = members.iter().any(|address| address.is_ipv6() && !address.is_loopback());
         match (action, event) {
             (Action::Proceed, _) => {}
             (Action::AskForRebuild, LifecycleEvent::CorruptionFound(cause, error))
