@@ -133,6 +133,8 @@ impl World {
         let directory =
             self.disks.get(machine).map_or_else(|| self.cluster.directory(&name), |disk| disk.path().join(&name));
         let mut node = Node::new(&name, &directory, args.map(str::to_owned)).on(self.net.namespace(machine), host);
+        // A first node without `--join` would listen on loopback. Unlike the flag, release 5.0 ignores the variable.
+        node.process.set_env("MUSTER_LISTEN_ALL", "true");
         // Keep this file outside the data directory, which faults may delete.
         if let Ok(clock) = Clock::new(&self.cluster.directory(&format!("{name}.clock"))) {
             node.process = clock.given_to(node.process);

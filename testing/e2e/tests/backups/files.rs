@@ -424,6 +424,8 @@ async fn a_backup_under_load_survives_a_death_and_has_the_ring() {
 async fn a_backup_fails_while_a_slot_has_no_majority() {
     let mut cluster = Cluster::start(5).await;
     cluster.client().ring().put("k", "v").await.unwrap();
+    // The first layout leaves out the nodes that were slow to respond.
+    crate::clients::ring::settled(&cluster, 5).await;
     for node in [3, 4] {
         cluster.nodes[node].stop().await;
     }

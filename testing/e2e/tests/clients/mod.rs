@@ -12,6 +12,6 @@ mod parents;
 mod reads;
 mod registration;
 mod renewals;
-mod ring;
+pub(crate) mod ring;
 mod undo;
 mod writes;

@@ -37,7 +37,7 @@ async fn owners(cluster: &Cluster, key: &str) -> KeyOwners {
 }
 
 /// Waits until nothing moves and this many nodes own equal parts.
-async fn settled(cluster: &Cluster, nodes: usize) {
+pub(crate) async fn settled(cluster: &Cluster, nodes: usize) {
     eventually("the ring is settled", LATER, async || {
         let ring = ring(cluster).await;
         let share = ring.slots * ring.copies.min(nodes) / nodes;

@@ -306,7 +306,8 @@ async fn users_hold_on_every_node_and_changes_end_tokens_and_watches() {
         logs.contains(r#"audit: the user "root" at 127.0.0.1 asked to take the role "r" from "ann": done"#),
         "{logs}"
     );
-    assert!(!logs.contains("secret"));
+    // The password is also a word in the advice that a node logs at its start.
+    assert!(!logs.lines().any(|line| line.contains("secret") && !line.contains("--secret")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
