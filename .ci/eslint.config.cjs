@@ -4,9 +4,11 @@ const { builtinRules } = require("eslint/use-at-your-own-risk");
 const recommended = [...builtinRules].filter(([, rule]) => rule.meta.docs.recommended);
 // Node.js has the APIs that it shares with browsers, such as `fetch`.
 const shared = Object.getOwnPropertyNames(globalThis);
-const ofBrowsers = `DOMParser EventSource FileReader HTMLElement IntersectionObserver MutationObserver Node ResizeObserver
-    addEventListener alert cancelAnimationFrame confirm document getComputedStyle history location matchMedia
-    removeEventListener requestAnimationFrame window`.split(/\s+/);
+// Add to this list if ESLint calls another global of browsers undefined.
+const ofBrowsers = `CSS DOMParser Element EventSource FileReader HTMLElement HTMLInputElement Image IntersectionObserver
+    KeyboardEvent MutationObserver Node ResizeObserver addEventListener alert cancelAnimationFrame confirm document
+    getComputedStyle history innerWidth location matchMedia prompt removeEventListener requestAnimationFrame scrollTo
+    window`.split(/\s+/);
 
 module.exports = [
     {

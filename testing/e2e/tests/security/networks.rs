@@ -230,9 +230,6 @@ async fn users_keep_out_the_nodes_of_a_private_network() {
     site.muster(0, &["put", "k", "v"]).await.exits(0);
     let refused = site.add_root(0).await;
     assert!(refused.contains("n2 would be cut off from n1"), "{refused}");
-    site.cluster.nodes[1].kill();
-    let refused = site.add_root(0).await;
-    assert!(refused.contains("failed to ask n2"), "{refused}");
     site.restart(1, &both).await;
     site.muster(1, &["put", "k", "v"]).await.exits(0);
     assert!(site.add_root(0).await.contains(r#""enabled":true"#));
@@ -271,6 +268,19 @@ async fn users_keep_out_the_nodes_of_a_private_network() {
     site.cluster.nodes[2].process.set_env("MUSTER_SECRET", secret);
     site.restart(2, "").await;
     site.muster(1, &[ROOT[0], ROOT[1], "put", "k", "x"]).await.exits(0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn authentication_waits_for_a_member_that_is_down() {
+    let mut site = Site::new(2).await;
+    site.add("--listen-all --voters 1 --allowed-networks 10.0.0.0/8").start().await;
+    let join = format!("--join {}:8051", site.net.address(0));
+    site.add(&join).start().await;
+    site.muster(1, &["put", "k", "v"]).await.exits(0);
+    site.cluster.nodes[1].kill();
+    let refused = site.add_root(0).await;
+    assert!(refused.contains("failed to ask n2"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
