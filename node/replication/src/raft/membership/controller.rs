@@ -196,7 +196,8 @@ impl MembershipController {
             // Decide whether the node is fit to vote. A node is unfit if it is leaving, or if its release doesn't
             // support the cluster version. In the second case, it would stop as soon as it applied the entry that
             // raised the version.
-            let stays = !cluster.is_departing(id) && metadata.version >= cluster.cluster_version();
+            let is_outdated = metadata.version < cluster.cluster_version();
+            let stays = !cluster.is_departing(id) && !is_outdated;
             let keeps_up = responds && self.health.replica_lag(id).is_some_and(|lag| lag.is_caught_up()) && stays;
 
             // A removed node that is still alive stays a member until it has handed off its ring data.
@@ -219,6 +220,7 @@ impl MembershipController {
                 is_duplicate: entry.is_some_and(|entry| entry.duplicate),
                 would_lose_restored_data: metadata.restore_id_if_not_joined().is_some()
                     && !own.is_some_and(|own| member_list.may_join_cluster(id, own)),
+                is_outdated,
             };
             let is_faulty = !health.node_report(id).is_some_and(NodeReport::is_healthy) || health.is_cut_off(id);
             let node = rules::Node {

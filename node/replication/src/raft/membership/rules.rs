@@ -92,6 +92,8 @@ pub(super) struct Applicant {
     pub(super) is_duplicate: bool,
     /// Whether the node has restored data that this cluster lacks, and that joining would discard.
     pub(super) would_lose_restored_data: bool,
+    /// Whether the node's release doesn't support the cluster version.
+    pub(super) is_outdated: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -119,7 +121,8 @@ impl Applicant {
             _ if self.is_removed => false,
             Some(Role::Voter) => true,
             Some(Role::Learner) => self.cluster != ChosenCluster::Other,
-            None => self.cluster == ChosenCluster::This && !self.is_duplicate && !self.would_lose_restored_data,
+            None if self.is_duplicate || self.would_lose_restored_data || self.is_outdated => false,
+            None => self.cluster == ChosenCluster::This,
         }
     }
 }

@@ -109,6 +109,7 @@ fn only_a_new_node_must_pass_the_checks_for_joining() {
         cluster: ChosenCluster::This,
         is_duplicate: false,
         would_lose_restored_data: false,
+        is_outdated: false,
     };
     // Whether it may join, stay a learner, and stay a voter.
     for (applicant, expected) in [
@@ -116,6 +117,7 @@ fn only_a_new_node_must_pass_the_checks_for_joining() {
         (Applicant { cluster: ChosenCluster::Undecided, ..ours }, [false, true, true]),
         (Applicant { is_duplicate: true, ..ours }, [false, true, true]),
         (Applicant { would_lose_restored_data: true, ..ours }, [false, true, true]),
+        (Applicant { is_outdated: true, ..ours }, [false, true, true]),
         (Applicant { cluster: ChosenCluster::Other, ..ours }, [false, false, true]),
         (Applicant { is_removed: true, ..ours }, [false, false, false]),
     ] {
