@@ -88,8 +88,9 @@ fn run_check(dir: &Path) -> Result<(), CheckError> {
 }
 
 fn print_to_stdout(text: String) {
+    let text = muster_common::paths::shown_message(&text);
     // Ignore write errors: the command has already succeeded, even if stdout is closed.
-    let _: Result<_, _> = io::stdout().write_all(muster_common::paths::with_given_paths(&text).as_bytes());
+    let _: Result<_, _> = io::stdout().write_all(text.as_bytes());
 }
 
 fn to_exit_code(result: Result<(), impl Display>) -> ExitCode {

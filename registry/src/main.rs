@@ -31,7 +31,7 @@ fn main() -> ExitCode {
         Err(error) => {
             // Write to stderr directly, because logging may be turned off.
             let error = error.to_string();
-            let _ = writeln!(std::io::stderr(), "muster-registry: {}", muster_common::paths::with_given_paths(&error));
+            let _ = writeln!(std::io::stderr(), "muster-registry: {}", muster_common::paths::shown_message(&error));
             ExitCode::FAILURE
         }
     }

@@ -18,7 +18,6 @@ pub(crate) fn print_diff(old: &[u8], new: &[u8]) -> io::Result<()> {
     let is_binary = str::from_utf8(old).is_err() || str::from_utf8(new).is_err();
     let (old, new) = (escape_lines(old), escape_lines(new));
     let mut printed = 0;
-    let has_colour = output::supports_colour(&io::stdout());
     let diff = TextDiff::configure().timeout(SEARCH_TIMEOUT).diff_lines(old.as_str(), new.as_str());
     // Most values have no final newline, so it is worth a remark only if it comes or goes.
     let is_newline_changed = !old.is_empty() && !new.is_empty() && old.ends_with('\n') != new.ends_with('\n');
@@ -38,7 +37,7 @@ pub(crate) fn print_diff(old: &[u8], new: &[u8]) -> io::Result<()> {
                 return output::print_line(&format!("! this diff is incomplete; the value is binary: {sizes}"));
             }
             let remark = if is_newline_changed && change.missing_newline() { " (no final newline)" } else { "" };
-            output::print_line(&output::colourize(&format!("{sign} {text}{remark}"), style, has_colour))?;
+            output::print_styled(&[(&format!("{sign} {text}{remark}"), style)])?;
         }
     }
     Ok(())
@@ -46,7 +45,7 @@ pub(crate) fn print_diff(old: &[u8], new: &[u8]) -> io::Result<()> {
 
 /// Prints the line that introduces a diff.
 pub(crate) fn print_heading(text: &str) -> io::Result<()> {
-    output::print_line(&output::colourize(text, TextStyle::Strong, output::supports_colour(&io::stdout())))
+    output::print_styled(&[(text, TextStyle::Strong)])
 }
 
 /// Escapes a value except for its newlines and tabs. Different values give different results.

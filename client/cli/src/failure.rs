@@ -1,6 +1,6 @@
 //! The failure of a command: a short message for people, and an exit status for scripts.
 
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
@@ -10,7 +10,7 @@ use muster_client::api::{ErrorCode, Outcome};
 use muster_client::{Client, Consistency, Error};
 use rustix::process::Signal;
 
-use crate::output::escape_control_chars;
+use crate::output::{escape_control_chars, print_to_stderr};
 
 const NO_QUORUM_HINT: &str = "\nNothing was changed. Run `muster doctor` to find the cause.";
 
@@ -89,8 +89,7 @@ impl Failure {
     /// Writes the message to standard error, and returns the exit status.
     pub(crate) fn report(self) -> ExitCode {
         if !self.message.is_empty() {
-            // If standard error is closed, there is no other place for the message.
-            let _ = writeln!(io::stderr(), "muster: {}", self.message);
+            print_to_stderr(&format!("muster: {}", self.message));
         }
         ExitCode::from(self.status)
     }

@@ -1,12 +1,19 @@
 //! Results on standard output, as a table, JSON, or plain text.
 //!
 //! Colours appear only on a terminal, and not if `NO_COLOR` is set.
+//!
+//! Lines, cells and messages are escaped here, so that no text from a cluster or a file can control the terminal. Only
+//! [`print_bytes`] and [`print_json`] pass it on unchanged.
 
 use std::io::{self, IsTerminal, Write};
 
+use muster_api::escape::escape_message;
+pub(crate) use muster_api::escape::{escape_control_chars, shell_quote};
+pub(crate) use muster_common::paths::shell_quote_path;
 pub(crate) use muster_doctor::words::{format_age, format_count, format_size};
 use rustix::event::{PollFd, PollFlags};
 use serde::Serialize;
+use unicode_width::UnicodeWidthStr;
 
 /// Limits the padding of a column, so that one long key does not widen every row.
 const MAX_COLUMN_WIDTH: usize = 60;
@@ -42,7 +49,7 @@ pub(crate) struct Cell {
 
 impl Cell {
     pub(crate) fn new(text: impl Into<String>, tone: TextStyle) -> Self {
-        Self { text: text.into(), tone }
+        Self { text: escape_control_chars(&text.into()), tone }
     }
 }
 
@@ -61,17 +68,34 @@ fn explain_stdout_error(result: io::Result<()>) -> io::Result<()> {
 
 /// Prints a line.
 pub(crate) fn print_line(text: &str) -> io::Result<()> {
+    print_unescaped(&escape_message(text))
+}
+
+/// Prints a line that consists of parts with their own styles.
+pub(crate) fn print_styled(parts: &[(&str, TextStyle)]) -> io::Result<()> {
+    let colour = supports_colour(&io::stdout());
+    print_unescaped(&String::from_iter(
+        parts.iter().map(|(text, tone)| colourize(&escape_message(text), *tone, colour)),
+    ))
+}
+
+/// Erases the terminal, and moves the cursor to its top.
+pub(crate) fn clear_screen() -> io::Result<()> {
+    explain_stdout_error(write!(io::stdout(), "\x1b[H\x1b[2J"))
+}
+
+fn print_unescaped(text: &str) -> io::Result<()> {
     explain_stdout_error(writeln!(io::stdout().lock(), "{text}"))
 }
 
 /// Prints a line to standard error, which keeps standard output free for data.
 pub(crate) fn print_to_stderr(text: &str) {
-    let _: Result<_, _> = writeln!(io::stderr(), "{text}");
+    let _: Result<_, _> = writeln!(io::stderr(), "{}", escape_message(text));
 }
 
 /// Prints a value as one line of JSON.
 pub(crate) fn print_json(value: &impl Serialize) -> io::Result<()> {
-    print_line(&serde_json::to_string(value)?)
+    print_unescaped(&serde_json::to_string(value)?)
 }
 
 /// Prints bytes unchanged. On a terminal, adds a missing final newline, so that the shell prompt starts on a new line.
@@ -83,10 +107,10 @@ pub(crate) fn print_bytes(value: &[u8]) -> io::Result<()> {
 
 /// Prints one page of a table. The heading is printed only if `first` is set.
 pub(crate) fn print_table<const N: usize>(heading: [&str; N], rows: &[[Cell; N]], first: bool) -> io::Result<()> {
-    let mut widths = heading.map(|cell| cell.chars().count());
+    let mut widths = heading.map(|cell| cell.width());
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
-            *width = (*width).max(cell.text.chars().count().min(MAX_COLUMN_WIDTH));
+            *width = (*width).max(cell.text.width().min(MAX_COLUMN_WIDTH));
         }
     }
     let colour = supports_colour(&io::stdout());
@@ -115,25 +139,25 @@ pub(crate) fn print_page<T: Serialize, const N: usize>(
 
 /// Prints values on one line, separated by tabs.
 pub(crate) fn print_tab_separated<const N: usize>(cells: [String; N]) -> io::Result<()> {
-    print_line(&cells.join("\t"))
+    print_unescaped(&cells.map(|cell| escape_control_chars(&cell)).join("\t"))
 }
 
 fn format_row(row: &[Cell], widths: &[usize], colour: bool) -> String {
     let last = row.len().saturating_sub(1);
     let cells = row.iter().zip(widths).enumerate().map(|(index, (cell, width))| {
-        let padding = if index == last { 0 } else { width.saturating_sub(cell.text.chars().count()) };
+        let padding = if index == last { 0 } else { width.saturating_sub(cell.text.width()) };
         format!("{}{}", colourize(&cell.text, cell.tone, colour), " ".repeat(padding))
     });
     cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
 }
 
 /// Whether a stream may show colours.
-pub(crate) fn supports_colour(stream: &impl IsTerminal) -> bool {
+fn supports_colour(stream: &impl IsTerminal) -> bool {
     let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     stream.is_terminal() && !set("NO_COLOR") && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
 
-pub(crate) fn colourize(text: &str, tone: TextStyle, colour: bool) -> String {
+fn colourize(text: &str, tone: TextStyle, colour: bool) -> String {
     let code = match tone {
         TextStyle::Plain => return text.to_owned(),
         TextStyle::Strong => 1,
@@ -147,7 +171,7 @@ pub(crate) fn colourize(text: &str, tone: TextStyle, colour: bool) -> String {
 /// Escapes and truncates a value for display in a table cell.
 pub(crate) fn format_value_preview(value: &[u8]) -> String {
     let text = String::from_utf8_lossy(value);
-    let mut shown: String = text.chars().take(MAX_COLUMN_WIDTH).flat_map(escape_if_unprintable).collect();
+    let mut shown = escape_control_chars(&String::from_iter(text.chars().take(MAX_COLUMN_WIDTH)));
     if text.chars().nth(MAX_COLUMN_WIDTH).is_some() {
         shown.push('…');
     }
@@ -163,27 +187,6 @@ pub(crate) fn escape_bytes(value: &[u8]) -> String {
         text += &chunk.invalid().escape_ascii().to_string();
     }
     text
-}
-
-/// Escapes the control characters of a message, but leaves its backslashes alone.
-pub(crate) fn escape_control_chars(text: &str) -> String {
-    text.chars().flat_map(escape_if_unprintable).collect()
-}
-
-/// Escapes `c` if it is a control character, is invisible, or changes the direction of text.
-fn escape_if_unprintable(c: char) -> Vec<char> {
-    let deceives = matches!(c,
-        '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}' | '\u{1160}' | '\u{180e}' | '\u{200b}'..='\u{200f}'
-        | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{3164}' | '\u{feff}' | '\u{ffa0}'
-        | '\u{e0000}'..='\u{e0fff}'
-    );
-    if c.is_control() || deceives { c.escape_default().collect() } else { vec![c] }
-}
-
-/// Quotes an argument for a shell, if necessary.
-pub(crate) fn shell_quote(arg: &str) -> String {
-    let safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c);
-    if !arg.is_empty() && arg.chars().all(safe) { arg.to_owned() } else { format!("'{}'", arg.replace('\'', r"'\''")) }
 }
 
 /// Waits until the reader of standard output has closed its pipe, as `head` does.
@@ -215,9 +218,11 @@ mod tests {
     }
 
     #[test]
-    fn a_command_line_can_be_pasted() {
-        assert_eq!(shell_quote("--data-dir"), "--data-dir");
-        assert_eq!(shell_quote("it's here"), r"'it'\''s here'");
+    fn wide_and_unprintable_characters_do_not_shift_columns() {
+        let row = |key: &str| format_row(&[key.into(), "v".into()], &[6, 1], false);
+        assert_eq!(row("設定"), "設定    v");
+        assert_eq!(row("e\u{301}"), "e\u{301}       v");
+        assert_eq!(row("a\nb"), r"a\nb    v");
     }
 
     #[test]

@@ -15,6 +15,8 @@ pub mod archive;
 pub mod backup;
 pub mod cluster;
 pub mod error;
+#[doc(hidden)]
+pub mod escape;
 pub mod events;
 pub mod header;
 pub mod health;

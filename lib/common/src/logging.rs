@@ -21,7 +21,7 @@ use log::kv::{self, VisitSource, VisitValue};
 use log::{LevelFilter, Log, Metadata, Record};
 use serde_json::Value;
 
-use crate::paths::with_given_paths;
+use crate::paths::{shown_message, with_given_paths};
 
 /// The default log levels of libraries that are too verbose for operators. `RUST_LOG` can override these levels.
 const NOISY_LIBRARIES: [(&str, LevelFilter); 7] = [
@@ -93,8 +93,7 @@ pub fn init_logger(level: LevelFilter, format: LogFormat) {
     } else {
         let text = ConfigurableFormat::default();
         builder.format(move |out, record| {
-            let message = record.args().to_string();
-            let message = with_given_paths(&message);
+            let message = shown_message(&record.args().to_string());
             text.format(out, &record.to_builder().args(format_args!("{message}")).build())
         });
     }

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 
+use muster_api::escape::{escape_message, shell_quote};
+
 const ALIAS_PREFIX: &str = "/proc/self/fd/";
 
 /// The path that the user gave for each file descriptor.
@@ -23,6 +25,20 @@ pub fn register_alias(descriptor: i32, given: &Path) -> PathBuf {
 /// Formats a path for a message.
 pub fn shown(path: &Path) -> String {
     with_given_paths(&path.to_string_lossy()).into_owned()
+}
+
+/// Formats a path as an argument of a command that people will paste into a shell.
+pub fn shell_quote_path(path: &Path) -> String {
+    if path.starts_with(ALIAS_PREFIX) {
+        shell_quote(shown(path))
+    } else {
+        shell_quote(path.as_os_str().as_encoded_bytes())
+    }
+}
+
+/// Prepares a server's message for a terminal: translates its paths, and escapes its control characters.
+pub fn shown_message(text: &str) -> String {
+    escape_message(&with_given_paths(text))
 }
 
 /// Replaces each alias in `text` with the path that the user gave.
@@ -48,5 +64,6 @@ mod tests {
     fn only_registered_aliases_are_replaced() {
         assert_eq!(shown(&register_alias(7, Path::new("data/")).join("log")), "data/log");
         assert_eq!(with_given_paths("in /proc/self/fd/7, not /proc/self/fd/71"), "in data, not /proc/self/fd/71");
+        assert_eq!(shell_quote_path(&register_alias(8, Path::new("my data"))), "'my data'");
     }
 }

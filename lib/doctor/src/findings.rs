@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_api::cluster::{Member, Members, Role, Status};
+use muster_api::escape::shell_quote;
 use muster_api::health::{Check, Code, Condition, HealthSummary, Level};
 use muster_api::ring::{Ring, RingNode};
 use uuid::Uuid;
@@ -733,8 +734,10 @@ impl<'a> Report<'a> {
                 // record.
                 let advice = format!(
                     "{why} the record with `muster cluster release-name \
-                     -r {} --cluster {:?} {}`.",
-                    view.address, cluster.name, record.cluster_id
+                     -r {} --cluster {} {}`.",
+                    shell_quote(&view.address),
+                    shell_quote(&cluster.name),
+                    record.cluster_id
                 );
                 self.add(Code::REGISTRY_MISMATCH.warning(what, advice).about(&view.address));
             }

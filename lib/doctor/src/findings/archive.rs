@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use muster_api::archive::ArchiveStatus;
+use muster_api::escape::shell_quote;
 
 use super::{Code, Evidence, Report, node_statuses};
 use crate::words::format_age;
@@ -60,8 +61,9 @@ impl Report<'_> {
             plain_timelines.join(" and ")
         );
         let advice = format!(
-            "Delete it with `muster --secret FILE archive drop {location} --timeline {}`. Earlier points can then no \
+            "Delete it with `muster --secret FILE archive drop {} --timeline {}`. Earlier points can then no \
              longer be restored.",
+            shell_quote(location),
             plain_timelines.join(" --timeline ")
         );
         self.add(Code::ARCHIVE_UNENCRYPTED.warning(what, advice));
@@ -104,8 +106,9 @@ fn advice_for_error(archive: &ArchiveStatus, evidence: &Evidence) -> String {
     match nodes_by_access(evidence, true).first() {
         Some(other) => format!(
             "{other} can still read the archive, so the fault may be the leader's alone. Run `muster cluster \
-             transfer-leader {other}`, and then check the old leader's AWS_* variables and its network. If the uploads \
-             still fail, the store may be full or read-only."
+             transfer-leader {}`, and then check the old leader's AWS_* variables and its network. If the uploads \
+             still fail, the store may be full or read-only.",
+            shell_quote(other)
         ),
         None if has_failing_follower => ADVICE.to_owned(),
         None => format!("{ADVICE} If only this node is affected, run `muster cluster transfer-leader`."),

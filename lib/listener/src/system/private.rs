@@ -4,6 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use muster_api::health::Code;
+use muster_common::paths::shell_quote_path;
 use muster_common::warnings;
 use rustix::fs::Mode;
 
@@ -20,9 +21,9 @@ pub fn warn_unless_private(flag: &str, path: &Path) {
     let Ok(metadata) = path.metadata() else { return };
     let mode = metadata.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
-        let path = path.display();
+        let (quoted, path) = (shell_quote_path(path), path.display());
         let message =
-            format!("other users have access to {flag} {path} (mode {mode:o}); protect it with `chmod go= {path}`");
+            format!("other users have access to {flag} {path} (mode {mode:o}); protect it with `chmod go= {quoted}`");
         log::warn!(event = "insecure", path:%; "{}", warnings::keep(flag, Code::FILE_PERMISSIONS.note(message, "")));
     }
 }

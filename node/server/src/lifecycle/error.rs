@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
+use muster_api::escape::shell_quote;
 use muster_common::data_dir::{DirDisplaced, IoCause};
 use muster_common::tls::FileError;
 use muster_listener::SecurityError;
@@ -157,7 +158,8 @@ pub enum StartError {
     /// The data directory belongs to a cluster with a different name.
     #[error(
         "the data in {dir} belongs to the cluster named `{stored}`, not `{requested}`; nothing was changed: start \
-         with --cluster {stored}, or with another --data-dir"
+         with --cluster {}, or with another --data-dir",
+        shell_quote(stored)
     )]
     ClusterName {
         /// The data directory.

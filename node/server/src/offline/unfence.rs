@@ -2,6 +2,7 @@
 //!
 //! A fenced node has changed nothing but its identity, so it is enough to remove the takeover from there.
 
+use muster_api::escape::shell_quote;
 use muster_store::datadir::identity::{Identity, Takeover};
 use muster_store::datadir::state::{Command, DirError, DirRefusal};
 use muster_store::storage;
@@ -28,7 +29,7 @@ pub fn run_unfence_command(flags: &Flags) -> Result<String, DirError> {
              nodes stopped, or they fence this node again. Their data directories still have the old data.\n"
         ));
     }
-    let name = identity.cluster_name().unwrap_or(&flags.cluster);
+    let name = shell_quote(identity.cluster_name().unwrap_or(&flags.cluster));
     Ok(format!(
         "Done. This node has forgotten that cluster {successor} replaced its cluster. Run this on each fenced node, and \
          start them.\n\n\
@@ -36,7 +37,7 @@ pub fn run_unfence_command(flags: &Flags) -> Result<String, DirError> {
          writes since the takeover; `muster-node recover --isolated` reads a copy. To reuse a machine, give it an empty \
          directory.\n\
          - The registries: once the old nodes run, delete the successor's record from each registry that has it:\n    \
-         muster cluster release-name -r URL --cluster {name:?} {successor}\n\
+         muster cluster release-name -r URL --cluster {name} {successor}\n\
          - The archive: if the successor has written to it, this cluster no longer does, and a plain restore may return \
          the successor's data. Keep that archive, and start the nodes with another --archive.\n\
          - The clients: restart them last. A client that has heard of the takeover never returns by itself.\n"

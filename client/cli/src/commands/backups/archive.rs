@@ -100,7 +100,7 @@ async fn print_leaders_summary(connect: &ConnectOptions, age: AgeFlags, format: 
             "snapshot age  {}",
             format_age(status.snapshot_age_ms.map(Duration::from_millis))
         ))?;
-        let url = output::shell_quote(&location);
+        let url = output::shell_quote(&status.location);
         output::print_to_stderr(&format!("To list what can be restored, run `muster archive status {url}`."));
     }
     let is_too_old = age.max_age.is_some_and(|limit| lag.is_none_or(|lag| lag > limit.0));

@@ -99,9 +99,7 @@ impl Get {
 
     /// Returns the rest of the message "key KEY not found". It is empty if the key simply does not exist.
     async fn hint_for_missing_key(&self, client: &Client) -> String {
-        let name = output::escape_bytes(self.key.as_bytes());
-        if name.ends_with(['/', '*']) {
-            let prefix = output::shell_quote(name.trim_end_matches('*'));
+        if let Some(prefix) = super::quote_if_prefix(&self.key) {
             return format!("; to read all keys with a prefix, run `muster list {prefix}`");
         }
         let is_absent = async {
@@ -117,7 +115,7 @@ impl Get {
         };
         match tokio::join!(timeout(HINT_TIMEOUT, is_absent), timeout(HINT_TIMEOUT, is_in_ring)) {
             (_, Ok(true)) => {
-                format!(" in /kv, but the ring has it; run `muster ring get {}`", output::shell_quote(&name))
+                format!(" in /kv, but the ring has it; run `muster ring get {}`", output::shell_quote(&self.key))
             }
             (Ok(true), _) => String::new(),
             _ => " in this node's copy, which may be stale".to_owned(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -436,7 +436,7 @@ fn print_siblings(entries: &[RingEntry], format: Format) -> io::Result<()> {
             )?;
             match entries {
                 [first, _, ..] => {
-                    let key = key_as_shell_argument(&first.key);
+                    let key = output::shell_quote(&first.key);
                     let context = &first.context;
                     output::print_line(&format!(
                         "To replace all of them: muster ring put {key} VALUE --context {context}"
@@ -477,14 +477,8 @@ impl WriteOptions {
 fn warn_about_siblings(key: &str, siblings: usize) {
     if siblings > 1 {
         let name = output::escape_bytes(key.as_bytes());
-        let key = key_as_shell_argument(key);
+        let key = output::shell_quote(key);
         let message = format!("{name} has {siblings} concurrent writes; to see all: muster ring get {key} --siblings");
-        // If standard error is closed, there is no other place for the message.
-        let _ = writeln!(io::stderr(), "muster: {message}");
+        output::print_to_stderr(&format!("muster: {message}"));
     }
-}
-
-/// Quotes a key for use in a suggested command line.
-fn key_as_shell_argument(key: &str) -> String {
-    output::escape_control_chars(&output::shell_quote(key))
 }

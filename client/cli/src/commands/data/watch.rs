@@ -76,10 +76,7 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        if let Some(key) =
-            self.key.as_ref().filter(|key| key.as_bytes().ends_with(b"/") || key.as_bytes().ends_with(b"*"))
-        {
-            let prefix = output::shell_quote(key.to_string().trim_end_matches('*'));
+        if let Some(prefix) = self.key.as_ref().and_then(super::quote_if_prefix) {
             output::print_to_stderr(&format!("Watching one key. For all keys with a prefix, use --prefix {prefix}."));
         }
         if self.prefix.as_ref().is_some_and(|prefix| prefix.as_bytes().ends_with(b"*")) {

@@ -174,7 +174,6 @@ fn print_findings(evidence: &Evidence, findings: &[Condition], format: Format) -
             }
         }
         Format::Table => {
-            let colour = output::supports_colour(&std::io::stdout());
             for finding in findings {
                 let tone = match finding.level {
                     Level::Critical => TextStyle::Bad,
@@ -182,15 +181,14 @@ fn print_findings(evidence: &Evidence, findings: &[Condition], format: Format) -
                     Level::Note => TextStyle::Strong,
                 };
                 let label = if finding.code == Code::UNCHECKED { "unknown" } else { finding.level.name() };
-                let level = output::colourize(&format!("{label:<8}"), tone, colour);
-                let line = output::escape_control_chars(&format!("{} [{}]", finding.what, finding.code));
-                output::print_line(&format!("{level}  {line}"))?;
+                let line = output::escape_control_chars(&format!("  {} [{}]", finding.what, finding.code));
+                output::print_styled(&[(&format!("{label:<8}"), tone), (&line, TextStyle::Plain)])?;
                 if !finding.advice.is_empty() {
                     output::print_line(&format!("          {}", finding.advice))?;
                 }
             }
             if healthy {
-                output::print_line(&output::colourize("All is well.", TextStyle::Good, colour))?;
+                output::print_styled(&[("All is well.", TextStyle::Good)])?;
             }
             output::print_line(&format_response_counts(evidence))?;
         }

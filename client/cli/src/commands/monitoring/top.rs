@@ -14,8 +14,6 @@ use crate::output::{self, Format};
 /// The refresh interval of the display. It matches how often the nodes update their counts.
 const REFRESH: Duration = Duration::from_secs(2);
 
-const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
-
 /// Show requests by prefix and by client, the busiest first
 ///
 /// It covers the last ten seconds at all nodes. Without the role root, you see only your own requests. On a terminal,
@@ -53,7 +51,8 @@ impl Top {
             traffic.prefixes.truncate(self.limit.into());
             traffic.clients.truncate(self.limit.into());
             if refreshes {
-                output::print_line(&format!("{CLEAR_SCREEN}The last ten seconds. Press Ctrl-C to stop.\n"))?;
+                output::clear_screen()?;
+                output::print_line("The last ten seconds. Press Ctrl-C to stop.\n")?;
             }
             print_traffic(&traffic, format)?;
             if is_cut {

@@ -1,6 +1,5 @@
 //! `muster wait`
 
-use std::io::{self, Write};
 use std::num::NonZeroUsize;
 use std::str::FromStr;
 use std::time::Duration;
@@ -108,7 +107,7 @@ impl Wait {
                 Some(Ok((false, seen))) => {
                     if awaits_moves && Instant::now() >= next_report {
                         next_report = Instant::now() + REPORT_INTERVAL;
-                        let _ = writeln!(io::stderr(), "muster: waiting: {seen}");
+                        output::print_to_stderr(&format!("muster: waiting: {seen}"));
                     }
                     last = Failure::new(Status::ConditionNotMet, seen);
                 }

@@ -71,7 +71,7 @@ impl Secret {
             SecretCommand::New { file, if_missing: true, .. } if file.exists() => read_secret_file(&file).map(drop),
             SecretCommand::New { file, for_open_cluster, .. } => {
                 create_secret_file(&file, for_open_cluster)?;
-                let file = output::shell_quote(&file.to_string_lossy());
+                let file = output::shell_quote_path(&file);
                 Ok(output::print_line(&format!("wrote {file}; start each node and registry with --secret {file}"))?)
             }
             SecretCommand::Rotate { file, force } => {

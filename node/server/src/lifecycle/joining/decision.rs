@@ -15,6 +15,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use muster_api::escape::shell_quote;
+use muster_common::paths::shell_quote_path;
 use uuid::Uuid;
 
 use super::obstacles::Obstacle;
@@ -215,11 +217,12 @@ impl WaitReason {
             )),
             Self::ManualRestore(cluster) => Archive.because(format!(
                 "this node is empty, but the archive has the data of cluster {cluster}. Start that cluster's nodes. If \
-                 their disks are lost, stop this node, run `muster restore {archive} --replace --data-dir {}{}`, and start \
+                 their disks are lost, stop this node, run `muster restore {} --replace --data-dir {}{}`, and start \
                  it again. Add --abandon-data to give up any ring data on this disk. For a new, empty cluster, use \
                  another --archive",
-                flags.data_dir.display(),
-                secret.map(|file| format!(" --secret {}", file.display())).unwrap_or_default()
+                shell_quote(&archive),
+                shell_quote_path(&flags.data_dir),
+                secret.map(|file| format!(" --secret {}", shell_quote_path(file))).unwrap_or_default()
             )),
             Self::Silence => Archive.because(format!(
                 "the archive {archive} will be restored once its cluster has been silent for two minutes"

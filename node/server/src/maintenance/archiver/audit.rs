@@ -13,6 +13,7 @@
 //! An idle leader sends nine requests in two heartbeats, however large the archive is. It keeps the catalog, and
 //! reads a timeline again only if a listing shows a change.
 
+use muster_api::escape::shell_quote;
 use muster_common::archive::PointFlags;
 use tokio::sync::MutexGuard;
 use tokio::time::Instant;
@@ -236,7 +237,8 @@ impl Uploader<'_> {
             }
             _ if !rivals.is_empty() => Some(format!(
                 "another cluster has written to it too. If this cluster is a copy, give it another --archive. \
-                 Otherwise stop the other cluster, save the writes that you need from it, and delete its history with `muster archive drop {location} {}`",
+                 Otherwise stop the other cluster, save the writes that you need from it, and delete its history with `muster archive drop {} {}`",
+                shell_quote(location.to_string()),
                 rivals.join(" ")
             )),
             Ok(chosen) if chosen.name == own.name => None,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use log::{debug, info, warn};
 use muster_api::FailureKind;
+use muster_api::escape::shell_quote;
 use muster_api::registry::{Registration, Seed};
 use muster_client::{Credentials, Error, Registry};
 use muster_common::tasks::join_all;
@@ -158,8 +159,9 @@ impl Discovery {
             registries.iter().map(|registry| (registry.endpoint().to_owned(), LastResponse::Pending)).collect();
         let own = registration.cluster_id;
         let replaced = registration.replaces.clone();
-        let addresses: String = registries.iter().map(|registry| format!("-r {} ", registry.endpoint())).collect();
-        let command_flags = format!("{addresses}--cluster {:?}", registration.cluster);
+        let addresses: String =
+            registries.iter().map(|registry| format!("-r {} ", shell_quote(registry.endpoint()))).collect();
+        let command_flags = format!("{addresses}--cluster {}", shell_quote(&registration.cluster));
         let state = watch::Sender::new(DiscoveryState {
             own_cluster_id: own,
             replaced_clusters: replaced,

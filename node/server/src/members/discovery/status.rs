@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use muster_api::escape::shell_quote;
 use muster_api::registry::RegistrationResponse;
 use uuid::Uuid;
 
@@ -91,7 +92,8 @@ pub(super) fn merge_registry_responses(registries: &[RegistryResponse], predeces
     {
         return ClusterStatus::Waiting(format!(
             "registry {url} has a record of cluster {id}, but none of its nodes is up; if it is permanently lost, \
-             delete the record there with `muster cluster release-name -r {url} --cluster NAME {id}`"
+             delete the record there with `muster cluster release-name -r {} --cluster NAME {id}`",
+            shell_quote(url)
         ));
     }
 

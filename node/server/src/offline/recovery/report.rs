@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use muster_api::quantity::Span;
+use muster_common::paths::shell_quote_path;
 use muster_doctor::{FENCED_ADVICE, LOST_DISK_ADVICE};
 use muster_replication::raft::offline::SKIPPED_REVISIONS;
 use muster_ring_core::{Layout, Slot};
@@ -77,7 +78,7 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor, is_isolate
          --confirm {cluster_id}\n\n",
         found.voters.len() / 2 + 1,
         found.voters.len(),
-        dir.display()
+        shell_quote_path(dir)
     );
     let mut point = |point: &str| {
         let _: Result<_, _> = writeln!(text, "- {point}");
@@ -123,7 +124,7 @@ pub(super) fn format_isolation_advice(dir: &Path, cluster_id: Uuid, more_flags: 
          --isolated --data-dir {} --confirm {cluster_id}{more_flags}\n\n\
          - Run this only on a copy. THE DIRECTORY CAN NEVER SERVE ITS CLUSTER AGAIN.\n\
          - The copy lacks the writes and the ring keys (/d) that only other nodes have.\n",
-        dir.display(),
+        shell_quote_path(dir),
     )
 }
 

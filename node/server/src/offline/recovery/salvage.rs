@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use muster_api::users::KeyspaceKind;
 use muster_cluster::world;
 use muster_common::data_dir::LockedDir;
+use muster_common::paths::shell_quote_path;
 use muster_replication::raft::offline;
 use muster_store::datadir::identity::Identity;
 use muster_store::files::layout::{QUARANTINE_PREFIX, data_entries};
@@ -182,7 +183,7 @@ fn format_advice(dir: &Path, identity: &Identity, cluster_id: Uuid, recover: &Re
          the ring is lost, the node quarantines its ring data.\n\
          - {}\n\
          - The original files are kept in a subdirectory, so the disk needs room for a copy of the data.\n",
-        dir.display(),
+        shell_quote_path(dir),
         report::TAKEOVER_NOTE
     )
 }

@@ -26,6 +26,7 @@ use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
 use muster_common::archive::is_archive;
 use muster_common::checksum::{CHUNK_BYTES, Verified, Verifier};
+use muster_common::paths::shell_quote_path;
 use muster_common::progress::Progress;
 use muster_replication::raft::offline::{self, RecoveryEntries, SKIPPED_REVISIONS};
 use muster_store::datadir::identity::Identity;
@@ -218,7 +219,7 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
 
 /// Tells the operator how to start the node of an isolated copy.
 pub(super) fn describe_isolated_start(dir: &Path) -> String {
-    format!("Start a node with --data-dir {} and a free --http port. It opens no peer port.", dir.display())
+    format!("Start a node with --data-dir {} and a free --http port. It opens no peer port.", shell_quote_path(dir))
 }
 
 /// Locks the data directory, loads the source that `open` returns, and stages the data for a new node.

@@ -12,7 +12,6 @@ mod store;
 mod writes;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -395,5 +394,5 @@ fn compute_fingerprint(kv: &KeyValue) -> Fingerprint {
 }
 
 fn print_status(text: &str) {
-    let _ = writeln!(io::stderr(), "muster: {text}");
+    output::print_to_stderr(&format!("muster: {text}"));
 }

@@ -267,7 +267,7 @@ impl Apply {
         revision: u64,
         format: Format,
     ) -> io::Result<()> {
-        let prefix = output::shell_quote(&String::from_utf8_lossy(self.prefix.as_bytes()));
+        let prefix = output::shell_quote(&self.prefix);
         let mut flags = format!("--change {revision} {}", connect.to_shell_flags());
         if let Some(id) = client.cluster_id() {
             flags += &format!(" --cluster-id {id}");

@@ -49,7 +49,7 @@ impl ProcessSpec {
     /// Returns the shell command that starts this process manually.
     pub(super) fn command_line(&self) -> String {
         let program = self.program.display().to_string();
-        std::iter::once(&program).chain(&self.args).map(|arg| shell_quote(arg)).collect::<Vec<_>>().join(" ")
+        std::iter::once(&program).chain(&self.args).map(shell_quote).collect::<Vec<_>>().join(" ")
     }
 }
 

@@ -4,7 +4,7 @@ mod layout;
 mod process;
 mod ready;
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -202,7 +202,7 @@ fn next_steps_hint(layout: &ClusterSpec, children: &[Child<'_>]) -> String {
         if name == "muster" { String::new() } else { format!(" MUSTER_CLUSTER={}", output::shell_quote(name)) };
     let (secret, read, dashboard) = match &layout.secret {
         Some(file) => (
-            format!(" MUSTER_SECRET={}", output::shell_quote(&file.to_string_lossy())),
+            format!(" MUSTER_SECRET={}", output::shell_quote_path(file)),
             "muster get greeting".to_owned(),
             "`muster dashboard` opens the dashboard.".to_owned(),
         ),
@@ -258,5 +258,5 @@ async fn stop_all_processes(mut children: Vec<Child<'_>>, stop: &mut StopSignals
 /// Prints a message to standard error. Standard output has only the addresses, for scripts.
 pub(super) fn print_status(text: &str) {
     // If standard error is closed, there is no other place for the message.
-    let _ = writeln!(io::stderr(), "muster: {text}");
+    output::print_to_stderr(&format!("muster: {text}"));
 }
