@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use muster_common::text;
 use muster_common::tls::{self, ANY_SERVER, CA_PREFIX, Issuer, Reloading, Source};
 use reqwest::header::HeaderValue;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -67,7 +68,7 @@ impl Credentials {
     pub(super) fn read_consistency_of_profile(&self) -> Result<Option<Consistency>, Error> {
         let Some(path) = self.profile.as_ref().map(|profile| profile.join("consistency")) else { return Ok(None) };
         let invalid = |why: &dyn fmt::Display| Error::Invalid(format!("cannot use {}: {why}", path.display()));
-        match std::fs::read_to_string(&path) {
+        match text::read_file(&path, text::MAX_SETTINGS_BYTES) {
             Ok(text) => text.trim().parse().map(Some).map_err(|why| invalid(&why)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(invalid(&error)),

@@ -15,6 +15,8 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches};
 
+use crate::text;
+
 /// The removed flags that secured a server, with their variables. A server that ignored such a variable would run open.
 const REMOVED_FLAGS: [(&str, &str); 2] =
     [("keys-file", "MUSTER_KEYS_FILE"), ("registry-token", "MUSTER_REGISTRY_TOKEN")];
@@ -176,7 +178,8 @@ fn with_defaults_from_file(mut command: Command, path: &Path, source: ValueSourc
     let refuse = |command: &mut Command, why: String| {
         command.error(ErrorKind::ValueValidation, format!("configuration file {}: {why}", path.display()))
     };
-    let text = std::fs::read_to_string(path).map_err(|error| refuse(&mut command, error.to_string()))?;
+    let text =
+        text::read_file(path, text::MAX_SETTINGS_BYTES).map_err(|error| refuse(&mut command, error.to_string()))?;
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| refuse(&mut command, error.to_string()))?;
     for (key, value) in table {
         let long = key.replace('_', "-");

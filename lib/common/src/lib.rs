@@ -1,4 +1,4 @@
-//! Code shared by Muster's binaries: flag parsing, logging, metrics, data directories, TLS files and backup checksums.
+//! Code shared by Muster's binaries: flag parsing, logging, metrics, data directories, text, TLS files and backup checksums.
 
 #[cfg(feature = "program")]
 pub mod archive;
@@ -21,6 +21,7 @@ pub mod progress;
 pub mod rate_limit;
 #[cfg(feature = "tasks")]
 pub mod tasks;
+pub mod text;
 pub mod tls;
 pub mod upgrade;
 #[cfg(feature = "program")]

@@ -1,16 +1,19 @@
 //! Certificates, keys and tokens from files or from memory. A file that changes takes effect without a restart.
 
 use std::error::Error;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
-use std::{fmt, thread};
+use std::{fmt, io, thread};
 
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
+
+use crate::text;
 
 /// How often the files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -113,15 +116,29 @@ impl Source {
         }
     }
 
-    /// Returns the current content.
+    /// Returns the current content, as PEM in UTF-8.
     ///
     /// # Errors
-    /// When the file cannot be read.
+    /// When the file cannot be read, or is not text.
     pub fn read(&self) -> Result<Vec<u8>, FileError> {
-        match self {
-            Self::File(path) => std::fs::read(path).map_err(|error| self.file_error(error)),
-            Self::Memory(content) => Ok(content.clone()),
+        let text = match self {
+            Self::File(path) => text::read_file(path, text::MAX_CONTENT_BYTES),
+            Self::Memory(content) => text::read(&content[..], text::MAX_CONTENT_BYTES),
+        };
+        let text = text.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => self.file_error(format!("{error}, or convert DER or PKCS #12 to PEM")),
+            _ => self.file_error(error),
+        })?;
+        if text.contains(r"-----\n") {
+            return Err(self.file_error(r"its line breaks are written as `\n`; replace them with real ones"));
         }
+        // The PEM parser silently skips a section that does not begin its line. That happens if the text is indented, or
+        // if `cat` has joined files that have a byte order mark or no final newline.
+        let mut pem = String::with_capacity(text.len());
+        for line in text.replace('\u{feff}', "").replace("----------BEGIN ", "-----\n-----BEGIN ").lines() {
+            pem.extend([line.trim(), "\n"]);
+        }
+        Ok(pem.into_bytes())
     }
 
     fn file_error(&self, why: impl Into<Box<dyn Error + Send + Sync>>) -> FileError {
@@ -253,7 +270,8 @@ fn reload_on_change<T>(
 /// Returns the content of each of `paths`, or `None` for a path that is not a readable regular file. Pipes are skipped,
 /// because they can be read only once and may block.
 fn read_regular_files(paths: &[PathBuf]) -> Vec<Option<Vec<u8>>> {
-    paths.iter().map(|path| if path.is_file() { std::fs::read(path).ok() } else { None }).collect()
+    let read = |path: &Path| text::read_bytes(File::open(path)?, text::MAX_CONTENT_BYTES);
+    paths.iter().map(|path| if path.is_file() { read(path).ok() } else { None }).collect()
 }
 
 fn format_paths(paths: &[PathBuf]) -> String {
@@ -318,6 +336,36 @@ impl FileError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const FIRST: &str = "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n";
+    const SECOND: &str = "-----BEGIN CERTIFICATE-----\nBAUG\n-----END CERTIFICATE-----\n";
+
+    #[test]
+    fn no_certificate_of_a_bundle_is_skipped() {
+        let marked = format!("\u{feff}{FIRST}{SECOND}");
+        for bundle in [
+            marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            marked.into_bytes(),
+            format!("{FIRST}\u{feff}{SECOND}").into(),
+            format!("{}{SECOND}", FIRST.trim_end()).into(),
+            format!("{FIRST}{SECOND}").replace('\n', " \r\n  ").into(),
+        ] {
+            let all = read_certificates(&Source::memory(bundle)).unwrap();
+            assert_eq!(Vec::from_iter(all.iter().map(|der| der.to_vec())), [[1, 2, 3], [4, 5, 6]]);
+        }
+    }
+
+    #[test]
+    fn what_is_not_pem_is_refused_with_the_cause() {
+        for (source, expected) in [
+            (Source::memory(FIRST.replace('\n', "\\n")), "line breaks are written as"),
+            (Source::memory(*b"\x30\x82\x01\x0a"), "DER"),
+            (Source::file("/dev/zero"), "larger than 16MiB"),
+        ] {
+            let error = read_certificates(&source).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
 
     #[test]
     fn a_check_that_does_not_return_is_reported() {

@@ -19,6 +19,7 @@ use std::sync::Arc;
 pub use ca::{CertificateAuthority, GENERATION, IssuedCertificate};
 pub use error::SecretError;
 use muster_cluster::keyring::{Change, Entry, Key, Keyring};
+use muster_common::text;
 use muster_common::tls::{FileError, Issuer, ReloadError, Reloading};
 use ring::rand::SystemRandom;
 use rustls::pki_types::CertificateDer;
@@ -180,7 +181,8 @@ impl SecretFile {
     pub fn open(path: &Path) -> Result<Self, FileError> {
         let path = path.to_owned();
         let file = Reloading::new(vec![path.clone()], move || {
-            let text = std::fs::read_to_string(&path).map_err(|error| FileError::new(&path, error))?;
+            let text =
+                text::read_file(&path, text::MAX_SETTINGS_BYTES).map_err(|error| FileError::new(&path, error))?;
             Secrets::parse(&text).map_err(|why| FileError::new(&path, why))
         });
         file.map(Arc::new).map(Self)

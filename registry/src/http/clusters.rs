@@ -6,7 +6,7 @@ use muster_api::registry::{BootstrapRecord, Clusters, ForgetResponse, check_name
 use serde::Deserialize;
 use uuid::Uuid;
 
-use super::{ApiError, NoQuery, last_path_segment};
+use super::{ApiError, NoQuery, last_path_segment, read_json};
 use crate::registry::Registry;
 
 #[derive(Deserialize)]
@@ -58,11 +58,11 @@ pub(super) async fn list_clusters(registry: web::Data<Registry>, _: web::Query<N
 pub(super) async fn put_bootstrap_record(
     registry: web::Data<Registry>,
     request: HttpRequest,
-    wanted: web::Json<BootstrapRecord>,
+    body: web::Payload,
     _: web::Query<NoQuery>,
 ) -> Result<HttpResponse, ApiError> {
+    let wanted: BootstrapRecord = read_json(body).await?;
     let name = cluster_name_from_path(&request)?;
-    let wanted = wanted.into_inner();
     if wanted.cluster_id.is_nil() || wanted.bootstrap_node.is_nil() {
         return Err(ApiError::bad_request("the nil UUID is not a valid id"));
     }

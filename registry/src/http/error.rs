@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use actix_web::error::{JsonPayloadError, PayloadError, QueryPayloadError};
+use actix_web::error::QueryPayloadError;
 use actix_web::http::{Method, StatusCode, header};
 use actix_web::{HttpResponse, HttpResponseBuilder, ResponseError};
 use muster_api::registry::{BootstrapConflict, ExistingCluster};
@@ -48,6 +48,11 @@ impl ApiError {
         )
     }
 
+    /// Creates a 413 response.
+    pub fn body_too_large() -> Self {
+        Self::new(ErrorCode::TooLarge, format!("the body is larger than {MAX_BODY} bytes; nothing was changed"), None)
+    }
+
     /// Creates a 500 response for a request whose handler did not finish, so that its outcome is unknown.
     pub fn interrupted() -> Self {
         let message = "internal error: the request was interrupted; it is safe to retry";
@@ -63,28 +68,6 @@ impl From<TooMuchUnread> for ApiError {
     fn from(_: TooMuchUnread) -> Self {
         let message = "too many responses are still waiting to be read by clients; retry a little later";
         Self::new(ErrorCode::Overloaded, message, None).with_retry_after(1)
-    }
-}
-
-impl From<JsonPayloadError> for ApiError {
-    fn from(error: JsonPayloadError) -> Self {
-        let too_large = matches!(
-            error,
-            JsonPayloadError::Overflow { .. }
-                | JsonPayloadError::OverflowKnownLength { .. }
-                | JsonPayloadError::Payload(PayloadError::Overflow)
-        );
-        if too_large {
-            Self::new(
-                ErrorCode::TooLarge,
-                format!("the body is larger than {MAX_BODY} bytes; nothing was changed"),
-                None,
-            )
-        } else if let JsonPayloadError::Deserialize(error) = error {
-            Self::bad_request(format!("invalid JSON body: {error}"))
-        } else {
-            Self::bad_request(error)
-        }
     }
 }
 

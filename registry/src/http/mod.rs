@@ -9,23 +9,20 @@ mod health;
 mod nodes;
 mod openapi;
 
+use std::fmt::Display;
+
 use actix_web::http::{Method, header};
 use actix_web::{HttpRequest, Responder, web};
 pub use error::ApiError;
+use muster_common::text;
+use serde::de::DeserializeOwned;
 
 /// The size limit for request bodies. It is generous: even with the longest names, a registration is under 2 KiB.
 pub const MAX_BODY: usize = 16 * 1024;
 
-/// Adds the routes to `app`, and configures the body size limit and the error responses.
+/// Adds the routes to `app`, and configures the error responses.
 pub fn configure_routes(app: &mut web::ServiceConfig) {
-    let json = web::JsonConfig::default()
-        .limit(MAX_BODY)
-        // Accept any content type, because `curl -d` labels JSON as form data by default.
-        .content_type_required(false)
-        .content_type(|_| true)
-        .error_handler(|error, _| ApiError::from(error).into());
-    app.app_data(json)
-        .app_data(web::QueryConfig::default().error_handler(|error, _| ApiError::from(error).into()))
+    app.app_data(web::QueryConfig::default().error_handler(|error, _| ApiError::from(error).into()))
         .default_service(web::to(|request: HttpRequest| async move { ApiError::unknown_path(request.path()) }));
     add_routes(app);
 }
@@ -74,6 +71,15 @@ fn resource_with_405(path: &str, methods: &'static [&str]) -> actix_web::Resourc
         let error = ApiError::method_not_allowed(request.method(), request.path());
         error.customize().insert_header((header::ALLOW, methods.join(", ")))
     }))
+}
+
+/// Reads a JSON body. It ignores the content type, because `curl -d` labels JSON as form data by default.
+async fn read_json<T: DeserializeOwned>(body: web::Payload) -> Result<T, ApiError> {
+    let bytes = body.to_bytes_limited(MAX_BODY).await.map_err(|_| ApiError::body_too_large())?;
+    let bytes = bytes.map_err(ApiError::bad_request)?;
+    let invalid = |why: &dyn Display| ApiError::bad_request(format!("invalid JSON body: {why}"));
+    let json = text::decode(&bytes).map_err(|error| invalid(&error))?;
+    serde_json::from_str(&json).map_err(|error| invalid(&error))
 }
 
 /// Returns the percent-decoded last segment of the request's path. Invalid UTF-8 is an error, whereas actix's own

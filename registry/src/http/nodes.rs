@@ -6,7 +6,7 @@ use muster_listener::ResponseBudget;
 use serde::Deserialize;
 use uuid::Uuid;
 
-use super::{ApiError, NoQuery, last_path_segment};
+use super::{ApiError, NoQuery, last_path_segment, read_json};
 use crate::registrations::SEEDS;
 use crate::registry::Registry;
 
@@ -53,12 +53,13 @@ fn node_id_from_path(request: &HttpRequest) -> Result<Uuid, ApiError> {
 pub(super) async fn register_node(
     registry: web::Data<Registry>,
     request: HttpRequest,
-    registration: web::Json<Registration>,
+    body: web::Payload,
     _: web::Query<NoQuery>,
 ) -> Result<web::Json<RegistrationResponse>, ApiError> {
+    let registration: Registration = read_json(body).await?;
     let id = node_id_from_path(&request)?;
     let from = request.peer_addr().ok_or_else(|| ApiError::bad_request("failed to get the client's address"))?;
-    Ok(web::Json(registry.register(id, registration.into_inner(), from.ip())?))
+    Ok(web::Json(registry.register(id, registration, from.ip())?))
 }
 
 /// Deregister a node.

@@ -142,6 +142,12 @@ async fn what_is_malformed_is_400_with_words() {
 }
 
 #[actix_web::test]
+async fn a_body_may_begin_with_a_byte_order_mark() {
+    let (status, body) = served().call("PUT", &format!("/nodes/{A}"), &format!("\u{feff}{SAID}")).await;
+    assert_eq!(status, 200, "{body}");
+}
+
+#[actix_web::test]
 async fn a_body_too_large_an_unknown_path_and_a_wrong_method_are_told_apart() {
     let served = served();
     let large = format!("{{\"name\":\"{}\"}}", "x".repeat(super::MAX_BODY));

@@ -1,5 +1,6 @@
 //! Reads request bodies with size and time limits. A large body that arrives in one piece is not copied.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use actix_web::HttpRequest;
@@ -7,6 +8,7 @@ use actix_web::http::header::{self, HeaderMap};
 use actix_web::web::Payload;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
+use muster_common::text;
 use muster_listener::BudgetShare;
 use muster_store::trace;
 use muster_store::trace::Phase;
@@ -65,14 +67,29 @@ pub(super) async fn read_request_body(
     Ok((body, share))
 }
 
-/// Like [`read_request_body`], but parses the body as JSON. An empty body is treated as `{}`.
+/// Like [`read_request_body`], for a body of text. Returns it as UTF-8, without a byte order mark.
+pub(super) async fn read_text(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    limit: usize,
+) -> Result<(Bytes, BudgetShare), ApiError> {
+    let (bytes, share) = read_request_body(app, request, payload, limit).await?;
+    match text::decode(&bytes) {
+        Ok(Cow::Borrowed(text)) => Ok((bytes.slice_ref(text.as_bytes()), share)),
+        Ok(Cow::Owned(text)) => Ok((text.into(), share)),
+        Err(error) => Err(ApiError::bad_request(format!("the body is not valid JSON: {error}"))),
+    }
+}
+
+/// Like [`read_text`], but parses the body as JSON. An empty body is treated as `{}`.
 pub(super) async fn read_json<T: DeserializeOwned>(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
     limit: usize,
 ) -> Result<(T, BudgetShare), ApiError> {
-    let (bytes, share) = read_request_body(app, request, payload, limit).await?;
+    let (bytes, share) = read_text(app, request, payload, limit).await?;
     Ok((parse_json(if bytes.is_empty() { b"{}" } else { &bytes })?, share))
 }
 

@@ -1,7 +1,7 @@
 //! `muster put`
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Write};
 use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
@@ -9,6 +9,7 @@ use muster_client::Client;
 use muster_client::api::Key;
 use muster_client::api::lease::LeaseId;
 use muster_client::api::quantity::Span;
+use muster_common::text;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
@@ -121,12 +122,12 @@ pub(crate) fn read_value_from_arg_or_stdin(given: Option<OsString>, command: &st
 /// Reads a value from standard input. Empty input is an error, because it usually means that a redirection, `docker
 /// exec -i` or a variable is missing, and would overwrite the key with an empty value.
 fn read_value_from_stdin(command: &str) -> Result<Vec<u8>, Failure> {
-    let mut input = io::stdin().lock();
+    let input = io::stdin().lock();
     if input.is_terminal() {
         writeln!(io::stderr(), "muster: type the value, then press ctrl-D")?;
     }
-    let mut value = Vec::new();
-    input.read_to_end(&mut value)?;
+    let value = text::read_bytes(input, text::MAX_CONTENT_BYTES)
+        .map_err(|error| Failure::from_file_error("-".as_ref(), &error).with_context("nothing was written"))?;
     if value.is_empty() {
         let hint = format!("To store an empty value, write `{command} KEY \"\"`.");
         return Err(Failure::new(Status::Usage, format!("standard input is empty; nothing was written\n{hint}")));

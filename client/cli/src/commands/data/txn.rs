@@ -6,10 +6,14 @@ use clap::Args;
 use muster_client::Client;
 use muster_client::api::kv::Item;
 use muster_client::api::txn::OperationResult;
+use muster_common::text;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
+
+/// Leaves room for the largest value in base64.
+const MAX_JSON_BYTES: u64 = text::MAX_CONTENT_BYTES / 2 * 3;
 
 /// Run a transaction, read as JSON from standard input
 ///
@@ -34,7 +38,8 @@ impl Txn {
             writeln!(io::stderr(), "muster: type the transaction, then press ctrl-D")?;
         }
         let invalid = |error| Failure::new(Status::Usage, format!("invalid transaction on standard input: {error}"));
-        let txn = serde_json::from_reader(io::stdin().lock()).map_err(invalid)?;
+        let json = text::read(io::stdin(), MAX_JSON_BYTES).map_err(|error| invalid(error.to_string()))?;
+        let txn = serde_json::from_str(&json).map_err(|error| invalid(format!("{:.300}", error.to_string())))?;
         // An idempotency key is cheaper than opening a session for a single write.
         let done = client.txn().extend(txn).idempotency_key(Uuid::new_v4()).await?;
         if format == Format::Json {

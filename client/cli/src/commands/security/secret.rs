@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use muster_client::api::health::ClusterHealth;
-use muster_client::{Client, Error, Registry};
+use muster_client::{Client, Error, Registry, Source};
 use muster_secret::{CertificateAuthority, GENERATION, SecretFile, Secrets, Stage};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -206,7 +206,7 @@ pub(crate) async fn write_profile(connect: &ConnectOptions, user: &str, director
 
 /// Returns whether the certificate in `directory` comes from [`write_profile`], and not from the user's own CA.
 fn is_profile(directory: &Path) -> bool {
-    CertificateDer::from_pem_file(directory.join("cert.pem"))
+    CertificateDer::from_pem_slice(&Source::file(directory.join("cert.pem")).read().unwrap_or_default())
         .is_ok_and(|der| der.windows(GENERATION.len()).any(|text| text == GENERATION.as_bytes()))
 }
 

@@ -1,6 +1,6 @@
 //! `muster user`
 
-use std::io::{self, IsTerminal};
+use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
@@ -8,6 +8,7 @@ use muster_client::api::Key;
 use muster_client::api::quantity::Span;
 use muster_client::api::users::{Access, Change, KeyspaceKind, Permission, Scope};
 use muster_client::{Client, Consistency};
+use muster_common::text;
 
 use crate::all_keys;
 use crate::commands::security::secret;
@@ -279,9 +280,8 @@ async fn print_users(client: &Client, format: Format) -> Result<(), Failure> {
 
 fn read_new_password(name: &str) -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
-        let line = io::stdin().lines().next().transpose()?;
-        return line.ok_or_else(|| {
-            Failure::new(Status::Usage, "expected the new password on standard input, but it is empty")
+        return read_first_line(io::stdin()).map_err(|error| {
+            Failure::new(Status::Usage, format!("expected the new password on standard input, but {error}"))
         });
     }
     let password = rpassword::prompt_password(format!("New password of {name}: "))?;
@@ -289,5 +289,33 @@ fn read_new_password(name: &str) -> Result<String, Failure> {
         Ok(password)
     } else {
         Err(Failure::new(Status::Failed, "the passwords differ; nothing was changed"))
+    }
+}
+
+/// Returns the first line without waiting for the end of the input, which a program that drives us may keep open.
+fn read_first_line(input: impl Read) -> io::Result<String> {
+    let mut input = text::Decoder::new(input).take(text::MAX_SETTINGS_BYTES);
+    match input.by_ref().lines().next().transpose()? {
+        None => Err(io::Error::other("it is empty")),
+        Some(_) if input.limit() == 0 => Err(io::Error::other("its first line is too long")),
+        // Nobody could type this password, or pass it in a flag or a variable.
+        Some(line) if line.contains('\0') => Err(io::Error::other("it contains a NUL byte; save the text as UTF-8")),
+        Some(line) => Ok(line),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_password_has_no_byte_order_mark_and_no_newline() {
+        for input in [&b"pw "[..], b"\xef\xbb\xbfpw \r\n", b"\xff\xfep\0w\0 \0\r\0\n\0", b"pw \nmore"] {
+            assert_eq!(read_first_line(input).unwrap(), "pw ");
+        }
+        for input in [&b""[..], b"p\0w\0\n\0", b"p\xe4ss\n"] {
+            assert!(read_first_line(input).is_err(), "{input:?}");
+        }
+        assert_eq!(read_first_line(io::repeat(b'a')).unwrap_err().to_string(), "its first line is too long");
     }
 }

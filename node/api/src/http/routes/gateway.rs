@@ -155,13 +155,12 @@ async fn call_etcd_method(
     };
     let read = async |limit: usize| {
         let admitted = app.load_limits.admit_client(etcd::priority(method))?;
-        let (body, share) = body::read_request_body(app, request, payload, limit / 3 * 4).await.map_err(|error| {
-            match error.status() {
+        let (body, share) =
+            body::read_text(app, request, payload, limit / 3 * 4).await.map_err(|error| match error.status() {
                 StatusCode::PAYLOAD_TOO_LARGE => Status::TOO_LARGE,
                 StatusCode::TOO_MANY_REQUESTS => Status::OVERLOADED,
                 _ => Status::new(Code::InvalidArgument, error.body().error.message),
-            }
-        })?;
+            })?;
         if waits_for_lock(method) {
             muster_listener::disable_response_timeout(request);
         }

@@ -48,7 +48,7 @@ pub(super) async fn handle_txn(
     let options = WriteOptions::take_from_query(&mut query)?;
     query.reject_unknown_parameters()?;
     let longest = app.gate.request_size_limit(&caller(request), app.max_request_size() / 3 * 4);
-    let (body, _share) = body::read_request_body(app, request, payload, longest).await?;
+    let (body, _share) = body::read_text(app, request, payload, longest).await?;
     let limits = app.txn_limits();
     if complexity::count_json_elements(&body) > limits.max_flat_json_elements() {
         return Err(ApiError::bad_request(TxnError::TooMany(limits.txn_operations).to_string()));
