@@ -49,7 +49,7 @@ impl HttpPort {
             |at| muster_listener::bind_metrics_socket(at).map_err(StartError::from_bind(at, "--metrics-http"));
         let site = SiteConfig {
             allowed_origins: flags.allowed_origins.clone(),
-            metrics_socket: flags.metrics_http.map(bind_metrics).transpose()?,
+            metrics_socket: flags.metrics_address().map(bind_metrics).transpose()?,
             host_names: flags.client_host_names(),
             allowed_hosts: flags.allowed_hosts.clone(),
             allowed_networks: flags.allowed_networks.clone(),

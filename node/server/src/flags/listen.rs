@@ -9,12 +9,32 @@
 //! | lone, and its clients need credentials | all addresses | loopback, because whoever joins gets all data |
 //! | the same, with `--allowed-networks` | all addresses | the host of the client port |
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
 use super::Flags;
 
 const HTTP_PORT: u16 = 8050;
 const PEER_PORT: u16 = 8051;
+
+/// The value of `--http`, `--peer` or `--metrics-http`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ListenAddress {
+    /// The host as it was given, which may be a name.
+    pub(super) host: String,
+    pub(super) port: u16,
+    /// `None` until [`Flags::resolve_listen_addresses`] has resolved a name.
+    pub(super) resolved: Option<SocketAddr>,
+}
+
+/// The host name of a listen address does not resolve.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to resolve {flag} {host}: {source}")]
+pub struct UnresolvedAddress {
+    flag: &'static str,
+    host: String,
+    source: io::Error,
+}
 
 /// What a data directory says about who needs to reach its node.
 #[derive(Debug, Clone, Copy, Default)]
@@ -27,7 +47,29 @@ pub(crate) struct DataFacts {
     pub(crate) has_users: bool,
 }
 
+impl ListenAddress {
+    /// Returns the address to bind. An unresolved name stands for loopback, which exposes nothing.
+    fn address(&self) -> SocketAddr {
+        self.resolved.unwrap_or((Ipv4Addr::LOCALHOST, self.port).into())
+    }
+}
+
 impl Flags {
+    /// Resolves the host names of the listen addresses. Blocks.
+    ///
+    /// Parsing must not do this: systemd does not restart a node after a usage error, and offline commands need no DNS.
+    pub(crate) fn resolve_listen_addresses(&mut self) -> Result<(), UnresolvedAddress> {
+        let flags =
+            [("--http", &mut self.http), ("--peer", &mut self.peer), ("--metrics-http", &mut self.metrics_http)];
+        for (flag, given) in flags {
+            let Some(ListenAddress { host, port, resolved: resolved @ None }) = given else { continue };
+            let found = (host.as_str(), *port).to_socket_addrs();
+            let first = found.and_then(|mut found| found.next().ok_or_else(|| io::Error::other("it has no address")));
+            *resolved = Some(first.map_err(|source| UnresolvedAddress { flag, host: host.clone(), source })?);
+        }
+        Ok(())
+    }
+
     /// Whether neither the flags nor the data directory suggest that other machines belong to this node's cluster.
     pub(crate) fn is_lone(&self) -> bool {
         self.tls.secret.is_none()
@@ -50,7 +92,12 @@ impl Flags {
     /// Returns `--http`, or its default.
     pub fn http_address(&self) -> SocketAddr {
         let host = if self.defaults_to_loopback() { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED };
-        self.http.as_ref().map_or((host, HTTP_PORT).into(), |given| given.address)
+        self.http.as_ref().map_or((host, HTTP_PORT).into(), ListenAddress::address)
+    }
+
+    /// Returns `--metrics-http`.
+    pub fn metrics_address(&self) -> Option<SocketAddr> {
+        self.metrics_http.as_ref().map(ListenAddress::address)
     }
 
     /// Returns `--peer`, or its default.
@@ -65,7 +112,7 @@ impl Flags {
         } else {
             self.http_address().ip()
         };
-        self.peer.unwrap_or(SocketAddr::new(host, PEER_PORT))
+        self.peer.as_ref().map_or(SocketAddr::new(host, PEER_PORT), ListenAddress::address)
     }
 
     /// The host names by which clients reach this node.

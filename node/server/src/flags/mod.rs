@@ -9,7 +9,6 @@ mod listen;
 mod value;
 
 use std::ffi::OsString;
-use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,13 +19,14 @@ use clap::{CommandFactory, Parser};
 pub use commands::{NodeCommand, Recover, Rejoin, Restore};
 pub(crate) use commands::{StoreFlags, Verify};
 pub(crate) use listen::DataFacts;
+use listen::ListenAddress;
+pub use listen::UnresolvedAddress;
 use muster_api::quantity::{Size, Span};
 use muster_common::flags::parse_positive_count;
 use muster_common::logging::LogFormat;
 use muster_listener::{AllowedNetworks, TlsFlags};
 use muster_store::memory;
 use muster_store::model::settings;
-use value::ListenAddress;
 
 /// The largest value that Muster's API accepts unless `--max-value-size` is set.
 pub const DEFAULT_MAX_VALUE_SIZE: Size = Size(1 << 20);
@@ -81,8 +81,8 @@ pub struct Flags {
     ///
     /// Gossip uses UDP and replication uses TCP. By default 0.0.0.0:8051. A lone node uses the host of --http instead,
     /// or 127.0.0.1 if its clients need credentials and it has no --allowed-networks. Port 0 works as for --http.
-    #[arg(long, env = "MUSTER_PEER", value_name = "ADDR", value_parser = value::parse_bind_address)]
-    pub(crate) peer: Option<SocketAddr>,
+    #[arg(long, env = "MUSTER_PEER", value_name = "ADDR", value_parser = value::parse_listen_address)]
+    pub(crate) peer: Option<ListenAddress>,
 
     /// Peer addresses of members, to form or join a cluster without a registry.
     ///
@@ -342,9 +342,9 @@ pub struct Flags {
     /// Extra address that serves only health checks and /metrics.
     ///
     /// It requires neither TLS nor credentials. None by default.
-    #[arg(long, env = "MUSTER_METRICS_HTTP", value_name = "ADDR", value_parser = value::parse_bind_address)]
+    #[arg(long, env = "MUSTER_METRICS_HTTP", value_name = "ADDR", value_parser = value::parse_listen_address)]
     #[arg(help_heading = "Monitoring")]
-    pub metrics_http: Option<SocketAddr>,
+    pub(crate) metrics_http: Option<ListenAddress>,
 
     /// Log key and lease requests that take at least this long.
     ///
@@ -440,7 +440,8 @@ impl Flags {
         }
         let (http, peer) = (self.http_address(), self.peer_address());
         let same_host = http.ip() == peer.ip() || http.ip().is_unspecified() || peer.ip().is_unspecified();
-        if http.port() != 0 && http.port() == peer.port() && same_host {
+        let are_resolved = self.http.iter().chain(&self.peer).all(|given| given.resolved.is_some());
+        if http.port() != 0 && http.port() == peer.port() && same_host && are_resolved {
             return Some(format!(
                 "--http {http} and --peer {peer} are the same TCP port; choose another for one of them"
             ));
@@ -533,6 +534,7 @@ mod tests {
             &["--heartbeat", "50ms", "--election-timeout", "150ms"][..],
             &["--http", "[::1]:0", "--peer", "[::1]:0"],
             &["--http", "localhost:8050"],
+            &["--http", "clients.invalid:1", "--peer", "peers.invalid:1", "--metrics-http", "metrics.invalid:1"],
             &["--priority", "-3"],
             &["--join", "[::1]:8051", "--join", "n2.example:8051"],
             &["--advertise", "fe80::1"],

@@ -1,34 +1,24 @@
 //! Parsers for individual flag values. Each error tells the user what to write instead.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::IpAddr;
 
 use muster_api::quantity::Size;
 use muster_store::model::MAX_VALUE;
+
+use super::listen::ListenAddress;
 
 /// The maximum length of a node, cluster or zone name in bytes. It is long enough for any DNS label (63 bytes), and
 /// short enough for a table column.
 const MAX_NAME: usize = 64;
 
-/// The address on which the node listens for clients.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ListenAddress {
-    /// The address to bind.
-    pub(super) address: SocketAddr,
-    /// The host as it was given, which may be a name.
-    pub(super) host: String,
-}
-
-/// Parses a listen address and keeps the host as it was written.
+/// Parses an address to bind. A host name is resolved when the node starts.
 pub(super) fn parse_listen_address(text: &str) -> Result<ListenAddress, String> {
-    let host = text.rsplit_once(':').map_or(text, |(host, _)| host).to_owned();
-    Ok(ListenAddress { address: parse_bind_address(text)?, host })
-}
-
-/// Parses an address to bind. A host name is resolved immediately, because it must belong to this machine.
-pub(super) fn parse_bind_address(text: &str) -> Result<SocketAddr, String> {
-    let found =
-        text.to_socket_addrs().map_err(|error| format!("{error}; expected host:port, such as 127.0.0.1:8050"))?;
-    found.into_iter().next().ok_or_else(|| "failed to resolve the host name; expected host:port".to_owned())
+    match text.rsplit_once(':').map(|(host, port)| (host, port.parse())) {
+        Some((host, Ok(port))) if is_valid_host(host) => {
+            Ok(ListenAddress { host: host.to_owned(), port, resolved: text.parse().ok() })
+        }
+        _ => Err("expected host:port, such as 127.0.0.1:8050".to_owned()),
+    }
 }
 
 /// Parses the address of another node. A host name is resolved later, on each connection attempt.

@@ -17,6 +17,7 @@ use muster_store::error::StateError;
 use muster_store::files::OpenError;
 use muster_store::storage::Storage;
 
+use crate::flags::UnresolvedAddress;
 use crate::maintenance::healer::rebuild::{DiskFault, RebuildCause};
 use crate::members::address::ResolveError;
 use crate::members::gossip::GossipError;
@@ -169,6 +170,9 @@ pub enum StartError {
         /// The value of `--cluster`.
         requested: String,
     },
+    /// The name in a listen address does not resolve.
+    #[error("{0}; check the name and the DNS server, or specify an IP address")]
+    Unresolved(#[from] UnresolvedAddress),
     /// The name in `--advertise` does not resolve.
     #[error("{0}; specify an address that other nodes can reach")]
     Advertise(#[source] ResolveError),

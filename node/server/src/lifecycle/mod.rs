@@ -18,7 +18,7 @@ pub mod supervisor;
 
 use std::io;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use log::{info, warn};
 use muster_api::health::Code;
@@ -36,6 +36,7 @@ use self::parts::LifecycleEvent;
 pub use self::services::Services;
 use self::supervisor::{ClientPort, StopRequest, Supervisor};
 use crate::flags::Flags;
+use crate::members::address::FIRST_RESOLVE_TIMEOUT;
 use crate::members::peer_keys::PeerKeys;
 use crate::offline::restore;
 use crate::signals::{install_stop_signals, wait_for_stop_signal};
@@ -61,7 +62,7 @@ fn worker_thread_count() -> usize {
 pub type OpenPort<P> = fn(&Flags, Option<Tls>, Handle, watch::Sender<bool>) -> Result<P, StartError>;
 
 /// Starts the node and runs it until SIGTERM or SIGINT, restarting it in-process when necessary.
-pub fn run_node<P: ClientPort>(flags: Flags, open_port: OpenPort<P>) -> Result<(), StartError> {
+pub fn run_node<P: ClientPort>(mut flags: Flags, open_port: OpenPort<P>) -> Result<(), StartError> {
     // This runtime outlives the node's restarts, and never waits for a disk.
     let background = build_runtime(1)?;
     let signals = background.block_on(async { install_stop_signals() })?;
@@ -72,6 +73,7 @@ pub fn run_node<P: ClientPort>(flags: Flags, open_port: OpenPort<P>) -> Result<(
     warn_about_etcd_variables();
     muster_common::variables::warn_about_unknown_variables(&<Flags as clap::CommandFactory>::command());
     log_memory_limit(&flags);
+    wait_until_listen_addresses_resolve(&mut flags)?;
     // Load the credentials only once, because the secret may come from a pipe.
     let tls = flags.tls.load_tls(&[flags.client_host_names(), flags.allowed_hosts.clone()].concat())?;
     let peer_keys = tls.as_ref().and_then(Tls::secret).cloned().map(PeerKeys);
@@ -89,6 +91,19 @@ pub fn run_node<P: ClientPort>(flags: Flags, open_port: OpenPort<P>) -> Result<(
         }
         runtime.shutdown_timeout(RESTART_TIMEOUT);
         event = end?;
+    }
+}
+
+fn wait_until_listen_addresses_resolve(flags: &mut Flags) -> Result<(), StartError> {
+    let began = Instant::now();
+    let Err(error) = flags.resolve_listen_addresses() else { return Ok(()) };
+    warn!(error:%; "{error}; retrying for {} s", FIRST_RESOLVE_TIMEOUT.as_secs());
+    loop {
+        std::thread::sleep(Duration::from_secs(1));
+        let result = flags.resolve_listen_addresses();
+        if result.is_ok() || began.elapsed() >= FIRST_RESOLVE_TIMEOUT {
+            return Ok(result?);
+        }
     }
 }
 

@@ -25,9 +25,9 @@ const DNS_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long startup waits for a registry or a DNS server. The network may not be up yet, and the address is checked
 /// again later.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the first start waits for `--advertise` to resolve. The DNS server may still be starting, or the name may
-/// be wrong.
-const FIRST_RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a start waits for a name that the node cannot do without. The DNS server may still be starting, or the name
+/// may be wrong.
+pub(crate) const FIRST_RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A documentation address (RFC 5737), used to find the source address of the default route. Nothing is sent to it.
 const DEFAULT_ROUTE_PROBE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 const DEFAULT_IPV6_ROUTE_PROBE: SocketAddr =
