@@ -48,7 +48,7 @@ impl fmt::Display for IoCause {
             Self::OpenFiles => "raise the limit of open files (`ulimit -n`) and try again; the data is not affected",
             Self::Memory => "free some memory and try again; the data is not affected",
             Self::Busy => "try again; the data is not affected",
-            Self::Space => "free some space on that disk",
+            Self::Space => "free some space on that disk, and check its inodes (`df -i`) and quotas",
             Self::Permission => {
                 let user = rustix::process::geteuid().as_raw();
                 return write!(f, "check the permissions of --data-dir: user {user} must be able to write there");

@@ -13,8 +13,8 @@ const SLOW_SYNC_MS: f64 = 100.0;
 /// and leaves the operator a few minutes to act.
 const LOW_SPACE_BYTES: u64 = 256 << 20;
 
-pub(super) const DISK_FULL_ADVICE: &str =
-    "Enlarge the disk or remove other programs' files from it. Writes then resume by themselves.";
+pub(super) const DISK_FULL_ADVICE: &str = "Enlarge the disk or remove other programs' files from it. If it has free space, check its inodes (`df -i`) and \
+     quotas. Writes then resume by themselves.";
 
 impl Report<'_> {
     pub(super) fn check_full_or_stalled_disks(&mut self, evidence: &Evidence) {

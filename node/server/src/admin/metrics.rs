@@ -108,7 +108,9 @@ impl Reporter {
         into.add_gauge("muster_disk_state_bytes", "Bytes that the state takes.", state_bytes);
         into.add_gauge("muster_disk_history_bytes", "Bytes that the history takes.", status.history_bytes);
         into.add_gauge("muster_disk_ring_bytes", "Bytes that the ring takes.", status.ring_bytes);
-        into.add_gauge("muster_disk_free_bytes", "Free bytes on the file system.", disk.free_bytes);
+        if let Some(free) = disk.reported_free_bytes() {
+            into.add_gauge("muster_disk_free_bytes", "Free bytes on the file system.", free);
+        }
         into.add_labeled_counters(
             "muster_disk_written_bytes_total",
             "Bytes written to the disk.",

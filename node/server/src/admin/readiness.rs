@@ -166,9 +166,7 @@ impl Reporter {
 
     fn check_disk_health(&self) -> Check {
         let StorageStatus { failed, disk, .. } = self.storage.status();
-        let free = disk.free_bytes >> 20;
-        let needed = disk.needed_bytes >> 20;
-        let full = format!("the disk is full: {free} MiB are free, {needed} MiB are needed");
+        let full = disk.describe_space();
         match (failed, disk.stall_duration(), disk.space) {
             (Some(why), ..) => Check::failed(format!("{why}; restart the node once the disk works")),
             (None, Some(since), _) => Check::failed(format!(
@@ -183,7 +181,7 @@ impl Reporter {
             (None, None, DiskSpace::Low) => Check::passed(format!(
                 "{full}; this node serves reads and deletes, and accepts new values once there is space"
             )),
-            (None, None, DiskSpace::Ok) => Check::passed(format!("{free} MiB are free")),
+            (None, None, DiskSpace::Ok) => Check::passed(disk.describe_space()),
         }
     }
 

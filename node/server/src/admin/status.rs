@@ -257,7 +257,7 @@ impl Reporter {
             state_bytes,
             history_bytes: status.history_bytes,
             ring_bytes: status.ring_bytes,
-            free_bytes: disk.free_bytes,
+            free_bytes: disk.reported_free_bytes().unwrap_or(0),
             written_bytes: status.log_written + status.state_written,
             applied_bytes,
             sync_ms_p50: ms(sync_p50),

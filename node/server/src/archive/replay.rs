@@ -294,7 +294,7 @@ impl Replay {
     fn free_disk_space(&self) -> Result<(), ArchiveError> {
         if self.state.history_bytes() > MAX_HISTORY_BYTES {
             self.state.drop_history_through(self.state.generation_number(), u64::MAX)?;
-            let free_bytes = free_bytes(self.scratch.path()).unwrap_or(0);
+            let free_bytes = free_bytes(self.scratch.path()).unwrap_or(u64::MAX);
             self.state.collect_value_garbage(DiskState { free_bytes, ..DiskState::default() })?;
         }
         Ok(())

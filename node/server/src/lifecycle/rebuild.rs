@@ -135,7 +135,7 @@ impl<'a> Applicant<'a> {
             return None;
         }
         let id = self.identity.as_ref().map(Identity::id);
-        let free_bytes = muster_store::log::free_bytes(&self.flags.data_dir).unwrap_or(0);
+        let free_bytes = muster_store::log::free_bytes(&self.flags.data_dir).unwrap_or(u64::MAX);
         let request = RebuildRequest::new(
             self.flags,
             id,

@@ -32,6 +32,7 @@ use muster_store::model::settings;
 use muster_store::options::StorageOptions;
 use muster_store::storage::Storage;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::parts::{LifecycleEvent, NodeParts, RebuildCause};
 use super::rebuild::Applicant;
@@ -50,6 +51,9 @@ use crate::offline::recovery;
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a restart waits for the previous run to close its files. Linux gives up on a disk request after this time.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The least time between two attempts to reopen the data after the disk was full. A disk can refuse writes although it
+/// reports free space, as under a quota.
+const REOPEN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The port on which clients and probes reach the node.
 pub trait ClientPort {
@@ -92,6 +96,8 @@ pub struct Supervisor<P> {
     dir: Option<LockedDir>,
     /// The state in which the node last ran. Unlike the files, it cannot be deleted under the node.
     state: DirState,
+    /// When the node last reopened its data after the disk was full.
+    last_reopening: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -110,7 +116,7 @@ impl<P: ClientPort> Supervisor<P> {
         stop_requests: mpsc::Receiver<StopRequest>,
     ) -> Self {
         let stop_requests = StopRequests { receiver: stop_requests, has_received_one: false };
-        Self { flags, options, peer_keys, port, stop_requests, dir: None, state: DirState::Empty }
+        Self { flags, options, peer_keys, port, stop_requests, dir: None, state: DirState::Empty, last_reopening: None }
     }
 
     /// Runs the node from `event` until the next event. Unless the result is [`LifecycleEvent::Stopped`], the caller must drop the tokio
@@ -129,6 +135,9 @@ impl<P: ClientPort> Supervisor<P> {
             LifecycleEvent::RebuildPermitted(_) => Command::RebuildPermitted,
             LifecycleEvent::Restored => Command::Restored,
             LifecycleEvent::DiskRecovered => {
+                if self.pause_before_reopening().await.is_none() {
+                    return Ok(LifecycleEvent::Stopped);
+                }
                 info!(event = "disk_recovered"; "the disk has space again, reopening the data directory");
                 Command::DiskRecovered
             }
@@ -375,15 +384,27 @@ impl<P: ClientPort> Supervisor<P> {
     async fn wait_for_disk_space(&mut self, storage: &Storage) -> Result<LifecycleEvent, StartError> {
         let disk = *storage.subscribe_disk_state().borrow();
         let why = format!(
-            "the disk is full: {} MiB are free, {} MiB are needed to apply the log. This node serves no requests until \
-             there is space, and then starts by itself",
-            disk.free_bytes >> 20,
-            disk.needed_bytes >> 20
+            "no space to apply the log; {}. This node serves no requests until there is space, and then starts by itself",
+            disk.describe_space()
         );
         error!(event = "disk_full", free_bytes = disk.free_bytes, needed_bytes = disk.needed_bytes; "{why}");
         self.port.stand_by(&self.flags, WaitKind::DiskSpace.because(why)).await?;
         let has_space = self.stop_requests.unless_stopped(storage.wait_for_space()).await;
         Ok(has_space.map_or(LifecycleEvent::Stopped, |()| LifecycleEvent::DiskRecovered))
+    }
+
+    /// Waits if the last attempt to reopen the data has failed at once. Returns `None` after a stop request.
+    async fn pause_before_reopening(&mut self) -> Option<()> {
+        if let Some(due) = self.last_reopening.map(|last| last + REOPEN_INTERVAL).filter(|due| *due > Instant::now()) {
+            let why = "the disk keeps refusing writes for lack of space; check its free space, inodes (`df -i`) and \
+                       quotas. This node tries again every few seconds";
+            error!(event = "disk_full"; "{why}");
+            // The next run binds the port too, and reports the error.
+            let _: Result<_, _> = self.port.stand_by(&self.flags, WaitKind::DiskSpace.because(why)).await;
+            self.stop_requests.unless_stopped(tokio::time::sleep_until(due)).await?;
+        }
+        self.last_reopening = Some(Instant::now());
+        Some(())
     }
 
     /// Tells clients that this node has left its cluster. If the process exited instead, a restart policy would restart
@@ -557,6 +578,20 @@ mod tests {
         fn begin_draining(&mut self) {}
 
         async fn close(&mut self) {}
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_disk_that_keeps_refusing_writes_is_reopened_at_intervals() {
+        let flags = flags::try_parse(["muster-node".into()]).unwrap();
+        let (stop, requests) = mpsc::channel(1);
+        let mut supervisor = Supervisor::new(flags, StorageOptions::default(), None, NoPort, requests);
+        let began = Instant::now();
+        for earlier_attempts in 0..3 {
+            supervisor.pause_before_reopening().await.unwrap();
+            assert_eq!(began.elapsed(), earlier_attempts * REOPEN_INTERVAL);
+        }
+        stop.try_send(StopRequest { signal: "SIGTERM", leaves_cluster: false }).unwrap();
+        assert!(matches!(supervisor.run_once(LifecycleEvent::DiskRecovered).await, Ok(LifecycleEvent::Stopped)));
     }
 
     #[tokio::test(start_paused = true)]

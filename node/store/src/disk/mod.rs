@@ -13,6 +13,7 @@
 //! refuses new values and purges its log, but still accepts deletes. With 20 MiB free, it stops applying entries.
 //!
 //! - The node stops its own writes at `Low`. Only other programs, or entries from another leader, can cause `Critical`.
+//! - Free inodes have the same three levels, with a reserve of their own.
 //! - Both keyspaces share this budget, and each adds its own next segment and next merge.
 //! - The level returns to `Ok` automatically once there is enough free space.
 //! - Subscribers never touch the disk, so a hung disk cannot block them.
@@ -30,6 +31,9 @@ use tokio::sync::watch;
 
 /// The disk space reserved for the state engine's tables and for deletes.
 pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
+
+/// The inodes reserved for the same purposes. A flush or a merge creates only a few files.
+pub const RESERVED_INODES: u64 = 64;
 
 /// A disk counts as stalled after this long without a response. Even on a busy disk, an fsync takes far less.
 pub(crate) const STALL_THRESHOLD: Duration = Duration::from_secs(1);
@@ -51,13 +55,24 @@ pub enum DiskSpace {
     Critical,
 }
 
+/// The inodes of a file system, of which each file and directory needs one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Inodes {
+    /// The number that this process may still use.
+    pub free: u64,
+    /// The number of used and free inodes.
+    pub total: u64,
+}
+
 /// The free space and responsiveness of the disk, as last measured.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskState {
     /// The level of free space.
     pub space: DiskSpace,
-    /// Bytes that this process may still write.
+    /// Bytes that this process may still write, or `u64::MAX` if the OS does not report them.
     pub free_bytes: u64,
+    /// Files that this process may still create, or `None` if there is no limit.
+    pub free_inodes: Option<u64>,
     /// The free space, in bytes, below which the node refuses new values.
     pub needed_bytes: u64,
     /// When the canary's current test write began, or `None` if no such write is in progress.
@@ -87,9 +102,30 @@ impl DiskState {
 
     /// Returns whether writing `bytes` of new values would leave enough of the disk reserve free for deletes.
     pub fn has_space_for(&self, bytes: u64) -> bool {
-        // On a disk that is not full, `free_bytes == 0` means that the OS does not report free space, so allow the
-        // write.
-        !self.is_full() && (self.free_bytes == 0 || bytes <= self.bytes_until_full().saturating_add(IN_FLIGHT_BYTES))
+        !self.is_full() && bytes <= self.bytes_until_full().saturating_add(IN_FLIGHT_BYTES)
+    }
+
+    /// Returns the free bytes, or `None` if the OS does not report them.
+    pub fn reported_free_bytes(&self) -> Option<u64> {
+        Some(self.free_bytes).filter(|free| *free != u64::MAX)
+    }
+
+    /// Says how much space is free, or what a full disk lacks.
+    pub fn describe_space(&self) -> String {
+        let free = match self.reported_free_bytes() {
+            Some(free) => format!("{} MiB are free", free >> 20),
+            None => "the file system does not report its free space".to_owned(),
+        };
+        match self.free_inodes {
+            _ if !self.is_full() => free,
+            Some(inodes @ ..RESERVED_INODES) => {
+                format!("the disk is out of inodes: {inodes} are free, {RESERVED_INODES} are needed (see `df -i`)")
+            }
+            _ if self.free_bytes < self.needed_bytes => {
+                format!("the disk is full: {free}, {} MiB are needed", self.needed_bytes >> 20)
+            }
+            _ => format!("the disk is full, or a quota is used up: the write-ahead log cannot grow, and {free}"),
+        }
     }
 
     /// Returns how long the disk has been unresponsive, if it is stalled.
@@ -112,6 +148,8 @@ impl DiskState {
 pub(crate) struct DiskMeasurements {
     /// The number of free bytes, or `None` if the OS does not report it.
     pub(crate) free: Option<u64>,
+    /// The number of free inodes, or `None` if there is no limit.
+    pub(crate) free_inodes: Option<u64>,
     /// Bytes that are kept free for the state engine and for deletes.
     pub(crate) reserve: u64,
     /// The free space that each keyspace needs, indexed by [`DiskUser`].
@@ -153,9 +191,9 @@ impl DiskMeasurements {
     }
 
     fn space_level(&self) -> DiskSpace {
-        match self.free {
-            Some(free) if free < self.reserve / 2 => DiskSpace::Critical,
-            Some(free) if free < self.needed_bytes() => DiskSpace::Low,
+        match (self.free.unwrap_or(u64::MAX), self.free_inodes.unwrap_or(u64::MAX)) {
+            (bytes, inodes) if bytes < self.reserve / 2 || inodes < RESERVED_INODES / 2 => DiskSpace::Critical,
+            (bytes, inodes) if bytes < self.needed_bytes() || inodes < RESERVED_INODES => DiskSpace::Low,
             // Writes to a deleted directory fail however much space there is.
             _ if self.has_deleted_kv_files || self.has_deleted_ring_files => DiskSpace::Ok,
             _ if self.needs.iter().any(|needs| needs.write_failed) => DiskSpace::Low,
@@ -223,7 +261,8 @@ impl DiskMonitor {
         change(&mut measured);
         let state = DiskState {
             space: measured.space_level(),
-            free_bytes: measured.free.unwrap_or(0),
+            free_bytes: measured.free.unwrap_or(u64::MAX),
+            free_inodes: measured.free_inodes,
             needed_bytes: measured.needed_bytes(),
             writing_since: measured.writing_since,
             sync_time: measured.sync_time.min(STALL_THRESHOLD),
@@ -235,30 +274,17 @@ impl DiskMonitor {
             return;
         }
         drop(measured);
-        let DiskState { free_bytes, needed_bytes, .. } = state;
-        let (free, needed) = (free_bytes >> 20, needed_bytes >> 20);
+        let (free_bytes, needed_bytes) = (state.reported_free_bytes(), state.needed_bytes);
+        let space = state.describe_space();
         match state.space {
-            DiskSpace::Ok => log::info!(
-                event = "disk_recovered", free_bytes;
-                "the disk has enough free space again: {free} MiB"
-            ),
-            DiskSpace::Low if free >= needed => {
-                log::error!(
-                    event = "disk_full", free_bytes, needed_bytes;
-                    "the write-ahead log cannot grow (see the previous error); accepting only deletes"
-                );
+            DiskSpace::Ok => {
+                log::info!(event = "disk_recovered", free_bytes; "the disk has enough free space again: {space}");
             }
             DiskSpace::Low => {
-                log::error!(
-                    event = "disk_full", free_bytes, needed_bytes;
-                    "the disk is full: {free} MiB are free, {needed} MiB are needed; accepting only deletes"
-                );
+                log::error!(event = "disk_full", free_bytes, needed_bytes; "{space}; accepting only deletes");
             }
             DiskSpace::Critical => {
-                log::error!(
-                    event = "disk_full", free_bytes, needed_bytes;
-                    "the disk is full: {free} MiB are free, and nothing is applied until {needed} MiB are free"
-                );
+                log::error!(event = "disk_full", free_bytes, needed_bytes; "{space}; nothing is applied until there is space");
             }
         }
     }
@@ -291,6 +317,32 @@ mod tests {
         for (case, (found, expected)) in table.into_iter().enumerate() {
             assert_eq!(found, expected, "case {case}");
         }
+    }
+
+    #[test]
+    fn a_disk_without_inodes_is_full_and_says_why() {
+        let monitor = DiskMonitor::new(64 * MIB);
+        for (inodes, level, text) in [
+            (Some(31), DiskSpace::Critical, "the disk is out of inodes: 31 are free, 64 are needed (see `df -i`)"),
+            (Some(63), DiskSpace::Low, "the disk is out of inodes: 63 are free, 64 are needed (see `df -i`)"),
+            (Some(64), DiskSpace::Ok, "2000 MiB are free"),
+            (None, DiskSpace::Ok, "2000 MiB are free"),
+        ] {
+            monitor.update(|measured| (measured.free, measured.free_inodes) = (Some(2_000 * MIB), inodes));
+            assert_eq!((monitor.state().space, monitor.state().describe_space().as_str()), (level, text));
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_file_system_that_reports_zeros_is_not_full() {
+        let dir = std::path::Path::new("/proc");
+        assert_eq!(crate::log::count_inodes(dir), None);
+        let monitor = DiskMonitor::new(64 * MIB);
+        monitor.update(|measured| measured.free = crate::log::free_bytes(dir));
+        let state = monitor.state();
+        assert!(state.has_space_for(1 << 40) && state.bytes_until_full() > 1 << 40);
+        assert_eq!(state.reported_free_bytes(), None);
     }
 
     #[test]

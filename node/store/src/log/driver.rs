@@ -12,6 +12,7 @@ use parking_lot::MutexGuard;
 use super::spares::SpareSegments;
 use super::writer::Writer;
 use super::{LogShared, State};
+use crate::disk::Inodes;
 
 /// How long the writer delays saving a new committed position, in the hope of saving it along with the next appends.
 const SAVE_COMMITTED_DELAY: Duration = Duration::from_millis(100);
@@ -55,9 +56,19 @@ pub(super) fn can_create_segments(_: &SpareSegments) -> bool {
 }
 
 /// Returns the bytes available to this process on the file system of `dir`, or `None` if the OS does not report them.
+/// A user's quota may allow fewer.
 pub fn free_bytes(dir: &Path) -> Option<u64> {
-    let stat = rustix::fs::statvfs(dir).ok()?;
+    // A file system that does not know its size reports zeros, as FUSE does by default.
+    let stat = rustix::fs::statvfs(dir).ok().filter(|stat| stat.f_blocks > 0)?;
     Some(stat.f_bavail.saturating_mul(stat.f_frsize))
+}
+
+/// Returns the inodes of the file system of `dir`, or `None` if it has no limit on the number of files.
+pub fn count_inodes(dir: &Path) -> Option<Inodes> {
+    let stat = rustix::fs::statvfs(dir).ok().filter(|stat| stat.f_files > 0)?;
+    // A file system that creates its inodes on demand may report that none is ever free.
+    let is_meaningless = stat.f_favail == 0 && tempfile::tempfile_in(dir).is_ok();
+    (!is_meaningless).then_some(Inodes { free: stat.f_favail, total: stat.f_files })
 }
 
 /// A file's unsynced writes. Only the simulation tracks them.

@@ -66,7 +66,7 @@ mod tests;
 
 use control::{ControlFile, LogWatermarks};
 use driver::WriterSignal;
-pub use driver::free_bytes;
+pub use driver::{count_inodes, free_bytes};
 use index::Index;
 use latency::FsyncLatency;
 pub(crate) use repair::LogRepair;

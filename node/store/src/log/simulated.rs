@@ -124,6 +124,11 @@ pub fn free_bytes(_: &Path) -> Option<u64> {
     Some(disk::FREE_BYTES)
 }
 
+/// A simulated disk has no limit on the number of files.
+pub fn count_inodes(_: &Path) -> Option<crate::disk::Inodes> {
+    None
+}
+
 /// Unsynced writes of a file.
 #[derive(Debug, Default)]
 pub(super) struct UnsyncedWrites(Mutex<Journal>);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::driver::{self, free_bytes};
+use super::driver::{self, count_inodes, free_bytes};
 use super::file::LogFile;
 use crate::disk::{DiskMonitor, DiskSpace, DiskUser};
 use crate::files::pin::is_missing;
@@ -241,13 +241,15 @@ impl SpareSegments {
     /// Publishes the free space and the space that the log needs.
     pub(super) fn publish_free_space(&self) {
         // A node whose log was deleted must still know whether it has the space for a rebuild.
-        let free = self.dir.ancestors().find(|dir| !is_missing(dir)).and_then(free_bytes);
+        let dir = self.dir.ancestors().find(|dir| !is_missing(dir));
+        let (free, inodes) = (dir.and_then(free_bytes), dir.and_then(count_inodes));
         let pool = self.pool.lock();
         let segment = if pool.ready.is_empty() { self.size } else { 0 };
         let write_failed = pool.blocked;
         drop(pool);
         self.disk.update(|measured| {
             measured.free = free;
+            measured.free_inodes = inodes.map(|inodes| inodes.free);
             measured.space_needed_mut(self.user).segment = segment;
             measured.space_needed_mut(self.user).write_failed = write_failed;
         });

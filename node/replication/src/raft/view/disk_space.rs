@@ -32,11 +32,7 @@ impl ClusterView {
                 .to_owned();
         }
         let deletes = if disk.space == DiskSpace::Critical { ", and even deletes need more space" } else { "" };
-        format!(
-            "the disk is full: {} MiB are free, {} MiB are needed{deletes}",
-            disk.free_bytes >> 20,
-            disk.needed_bytes >> 20
-        )
+        format!("{}{deletes}", disk.describe_space())
     }
 
     /// Whether this node has not joined a cluster yet, and its disk is too full to do so.
