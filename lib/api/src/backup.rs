@@ -55,6 +55,9 @@ pub struct Summary {
     /// Whether the cluster had a secret. If so, nodes that are restored from the backup need a secret too.
     #[serde(default)]
     pub secured: bool,
+    /// Whether an isolated copy made the backup. A restore must then be told which cluster it replaces.
+    #[serde(default)]
+    pub isolated: bool,
 }
 
 /// A key of the ring and its values, as stored in a backup. Version vectors are left out, because they mean nothing in
@@ -87,6 +90,9 @@ impl std::fmt::Display for Summary {
             None => ", of the ring: LEFT OUT".to_owned(),
         };
         write!(f, "revision {revision}; keys of /kv: {keys}{ring}; leases: {leases}; users: {users}")?;
+        if self.isolated {
+            f.write_str("; made by an ISOLATED COPY")?;
+        }
         if self.stale {
             f.write_str("; POSSIBLY STALE: it was made without a quorum")?;
         }

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use clap::{Args, Subcommand};
 use muster_api::quantity::Span;
 use muster_api::time::Time;
+use uuid::Uuid;
 
 /// The subcommands of `archive`.
 #[derive(Debug, Clone, Subcommand)]
@@ -147,12 +148,13 @@ impl PointFlags {
 }
 
 /// The flags that say what a restored cluster is to the cluster that made the backup.
-#[derive(Debug, Clone, Copy, Default, Args)]
+#[derive(Debug, Clone, Default, Args)]
 #[group(multiple = false)]
 pub struct PurposeFlags {
-    /// The new cluster replaces the old one. Clients and registries follow it, and old nodes that hear of it are fenced
-    #[arg(long)]
-    pub replace: bool,
+    /// The new cluster replaces the old one. Clients and registries follow it, and old nodes that hear of it are fenced.
+    /// The old cluster is the one that made the backup, unless you name others
+    #[arg(long, value_name = "ID", num_args = 0..=1, require_equals = true, value_delimiter = ',')]
+    pub replace: Option<Vec<Uuid>>,
 
     /// The new cluster is independent of the old one, as for a drill or for staging. It needs its own registry or --join
     /// list, and its own --archive
@@ -167,9 +169,13 @@ pub struct PurposeFlags {
 
 impl PurposeFlags {
     /// Returns the flag that was given, if any.
-    pub fn to_arg(self) -> Option<&'static str> {
-        let flags = [(self.replace, "--replace"), (self.clone, "--clone"), (self.isolated, "--isolated")];
-        flags.into_iter().find_map(|(is_given, flag)| is_given.then_some(flag))
+    pub fn to_arg(&self) -> Option<String> {
+        match self.replace.as_deref() {
+            Some([]) => Some("--replace".to_owned()),
+            Some(ids) => Some(format!("--replace={}", Vec::from_iter(ids.iter().map(Uuid::to_string)).join(","))),
+            None if self.clone => Some("--clone".to_owned()),
+            None => self.isolated.then(|| "--isolated".to_owned()),
+        }
     }
 }
 

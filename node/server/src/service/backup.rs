@@ -138,6 +138,7 @@ impl Backups {
             made: self.keyspace.clock().now().as_secs(),
             revision,
             stale,
+            isolated: self.identity.is_isolated(),
             secured: !self.gossip.keys().has_no_keys(),
             ..Summary::default()
         };

@@ -39,6 +39,11 @@ impl NodeIdentity {
         self.cluster_id().filter(|_| !self.takeover().is_some_and(|it| it.is_accident))
     }
 
+    /// Whether this node serves an isolated copy of a cluster.
+    pub(crate) fn is_isolated(&self) -> bool {
+        self.ancestry.is_none()
+    }
+
     /// Returns the term of this node's vote, which never decreases.
     pub fn term(&self) -> u64 {
         self.leadership.borrow().term

@@ -76,6 +76,44 @@ async fn refuses(cluster: &Cluster, node: usize, reason: &str) {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_backup_of_an_isolated_copy_replaces_only_a_named_cluster() {
+    let mut production = Plan::new(1).lay();
+    production.registry.start().await;
+    production.start_all().await;
+    let id = production.status(0).await.cluster_id.unwrap();
+    let original = back_up(&production, "original").await;
+    production.nodes[0].kill();
+
+    let mut copy = Plan::new(1).without_registry().lay();
+    restore(&copy.nodes[0], &original, "--isolated").await;
+    copy.nodes[0].start().await;
+    let mended = back_up(&copy, "mended").await;
+    assert!(muster(&["verify", &mended]).await.exits(0).out.contains("ISOLATED COPY"));
+
+    let new = production.add(&[]);
+    let dir = production.nodes[new].dir().display().to_string();
+    let replace = async |flag: &str, file: &str| muster(&["restore", flag, file, "--data-dir", &dir]).await;
+    assert!(replace("--replace", &mended).await.exits(1).err.contains("--replace=ID"));
+    assert!(!Path::new(&dir).join("restoring").exists());
+    replace("--replace=", &mended).await.exits(2);
+    assert!(replace("--replace", &original).await.exits(0).out.contains(&format!("It replaces cluster {id}.")));
+    let other = Uuid::new_v4();
+    let out = replace(&format!("--replace={other}"), &original).await.exits(0).out;
+    assert!(out.contains(&format!("It replaces cluster {other}, but not cluster {id}")), "{out}");
+    let out = replace(&format!("--replace={other},{id}"), &mended).await.exits(0).out;
+    assert!(out.contains(&format!("It replaces the clusters {other}, {id}.")), "{out}");
+
+    production.nodes[new].start().await;
+    for path in ["/kv/k", "/d/k"] {
+        let read = async || production.http.get(production.nodes[new].url(path)).send().await.ok();
+        eventually(path, SOON, async || read().await.filter(|it| it.text() == "mended")).await;
+    }
+    production.nodes[0].start().await;
+    let write = async || production.http.put(production.nodes[0].url("/kv/k"), "old").send().await.ok();
+    eventually("the old node is fenced", SOON, async || write().await.filter(|it| it.status == 421)).await;
+}
+
 async fn restore_on_all_and_on_one(mut cluster: Cluster) {
     cluster.start_all().await;
     let file = back_up(&cluster, "saved").await;
@@ -247,19 +285,38 @@ async fn a_client_never_mixes_two_clusters() {
     assert_eq!(report.matches(" old, at revision ").count(), 2, "{report}");
 }
 
-/// Runs a node with its own `/etc/hosts`, in which `pod-N` is each of `pods`, and `pods` is all of them.
+/// Runs a node without DNS and with its own `/etc/hosts`, in which `pod-N` is each of `pods`, and `pods` is all of them.
 fn resolve_to(node: &mut Node, pods: &[Ipv4Addr], dir: &Path) {
     let [hosts, script] = ["hosts", "sh"].map(|ending| dir.join(format!("{}.{ending}", node.name())));
     fs::write(&hosts, String::from_iter(pods.iter().zip(0..).map(|(ip, n)| format!("{ip} pod-{n}\n{ip} pods\n"))))
         .unwrap();
+    let sources = dir.join("nsswitch.conf");
+    fs::write(&sources, "hosts: files\n").unwrap();
     let run = format!(
-        "mount --bind {} /etc/hosts && exec {} \"$@\"",
+        "mount --bind {} /etc/hosts && mount --bind {} /etc/nsswitch.conf && exec {} \"$@\"",
         hosts.display(),
+        sources.display(),
         binaries::program("muster-node").display()
     );
     fs::write(&script, format!("#!/bin/sh\nexec unshare --mount sh -c '{run}' sh \"$@\"\n")).unwrap();
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
     node.process.run_as(script);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_node_waits_for_the_name_of_its_address() {
+    let cluster = Plan::new(0).without_registry().lay();
+    let (dir, ip) = (cluster.directory(""), own_loopback());
+    let args = ["--http", "pod-0:0", "--peer", "pod-0:0", "--metrics-http", "pod-0:0"].map(str::to_owned);
+    let mut node = Node::new("late", &cluster.directory("late"), args);
+    resolve_to(&mut node, &[], &dir);
+    node.spawn();
+    let waits = async || node.process.has_logged("failed to resolve --http pod-0").then_some(());
+    eventually("the node waits", SOON, waits).await;
+    fs::write(dir.join("late.hosts"), format!("{ip} pod-0\n")).unwrap();
+    node.ready().await;
+    assert_eq!([node.http().ip(), node.peer().ip()], [ip, ip]);
 }
 
 /// The survivors still resolve the names to the old addresses, as they do behind the DNS cache of Kubernetes.

@@ -241,7 +241,7 @@ impl Scenario {
         let mut how = Restore { file: self.cluster.directory().to_owned(), ..Restore::default() };
         // A drill that was restored with the wrong flag must not write either, as long as production does.
         how.purpose.clone = self.cluster.sim.draw(0..2) == 0;
-        how.purpose.replace = !how.purpose.clone;
+        how.purpose.replace = (!how.purpose.clone).then(Vec::new);
         self.cluster.restore(machine, &how)?;
         self.work(0..HEARTBEAT)?;
         self.cluster.start_alone(machine);

@@ -64,7 +64,7 @@ pub fn run_with_isolated_restores(seed: u64) -> Result<String, String> {
 /// Returns the arguments of `restore --replace`, without a file.
 pub(super) fn replacing() -> Restore {
     let mut restore = Restore::default();
-    restore.purpose.replace = true;
+    restore.purpose.replace = Some(Vec::new());
     restore
 }
 
@@ -82,7 +82,7 @@ impl Drill<'_> {
         operator.cluster.seeds = size;
         operator.cluster.set_bootstrapped();
         let mut restore = Restore { file: operator.cluster.directory().join("backup"), ..replacing() };
-        (restore.purpose.replace, restore.purpose.isolated) = (!isolated, isolated);
+        (restore.purpose.replace, restore.purpose.isolated) = ((!isolated).then(Vec::new), isolated);
         let mut drill = Drill {
             operator,
             nodes: (0..size).collect(),

@@ -173,6 +173,7 @@ impl ArchiveSource {
             );
         }
         BackupSummary {
+            is_isolated: false,
             description: format!("{}.\n{ages}", self.summary),
             checksum: xxh3_64(format!("{timeline} {} {index} {}", snapshot.id, self.summary.revision).as_bytes()),
             // A ring that was never used lacks no writes, so it is as recent as `/kv`.

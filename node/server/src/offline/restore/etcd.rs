@@ -7,7 +7,8 @@
 //! | `authUsers`, `authRoles` | the name | the user, the role |
 //! | `auth` | `authEnabled` | 1 or 0 |
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
+use std::fmt;
 use std::io::{self, Read, Seek};
 use std::num::NonZeroU64;
 
@@ -22,6 +23,24 @@ use muster_store::model::backup::{Item, KeyRecord};
 use super::bolt::Bolt;
 use crate::service::backup::BackupHeader;
 use crate::service::etcd::{from_etcd_key_value, parse_permission};
+
+/// The keys whose lease is not in the snapshot. etcd keeps such keys, and they never expire.
+#[derive(Debug, Default)]
+pub(super) struct KeysWithoutLease(BTreeSet<Bytes>);
+
+/// Continues the description of a snapshot.
+impl fmt::Display for KeysWithoutLease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const MAX_SHOWN: usize = 10;
+        let count = self.0.len();
+        if count == 0 {
+            return Ok(());
+        }
+        let keys = Vec::from_iter(self.0.iter().take(MAX_SHOWN).map(|key| key.escape_ascii().to_string())).join(", ");
+        let more = if count > MAX_SHOWN { ", ..." } else { "" };
+        write!(f, "; keys whose LEASE IS MISSING, so that they never expire: {count} ({keys}{more})")
+    }
+}
 
 /// Builds a backup header with the etcd snapshot's revision. That is the highest revision of any key, or the revision
 /// of the last compaction if it is higher, because a compaction may have removed a final delete.
@@ -40,7 +59,7 @@ pub(super) fn read_header(file: &mut Bolt<impl Read + Seek>) -> io::Result<Backu
 pub(super) fn for_each_item(
     file: &mut Bolt<impl Read + Seek>,
     visit: &mut impl FnMut(Item) -> io::Result<()>,
-) -> io::Result<()> {
+) -> io::Result<KeysWithoutLease> {
     let users = read_users_and_roles(file)?;
     if users.users.len() + users.roles.len() > 0 {
         visit(Item::Users(users))?;
@@ -53,6 +72,7 @@ pub(super) fn for_each_item(
         visit(Item::Lease { id, ttl_ms: (ttl.max(1) as u64).saturating_mul(1_000), is_key_ttl: false })
     })?;
     let mut too_long = HashSet::new();
+    let mut without_lease = BTreeSet::new();
     file.for_each_in_bucket("key", |revision_key, value| {
         let kv: KeyValue = decode_protobuf(value)?;
         let key = kv.key.clone();
@@ -61,10 +81,13 @@ pub(super) fn for_each_item(
             return Ok(());
         }
         let is_delete = revision_key.len() > 17;
-        // An old version of a key may refer to an expired lease. Skip that version's value, because a later change
-        // replaces or deletes the key anyway.
-        let found = Some(KeyRecord::from(from_etcd_key_value(kv)))
-            .filter(|found| !is_delete && found.lease.is_none_or(|lease| leases.contains(&lease)));
+        let mut found = Some(KeyRecord::from(from_etcd_key_value(kv))).filter(|_| !is_delete);
+        // Old versions often refer to an expired lease, so only a key's last change counts.
+        match found.as_mut().and_then(|found| found.lease.take_if(|lease| !leases.contains(lease))) {
+            // Copy the key, so that it does not keep its whole page alive.
+            Some(_) => without_lease.insert(Bytes::copy_from_slice(&key)),
+            None => without_lease.remove(&key),
+        };
         match (key.len() > MAX_STORED_KEY, is_delete) {
             (false, _) => return visit(Item::Key(key, found)),
             (true, false) => too_long.insert(key),
@@ -76,7 +99,7 @@ pub(super) fn for_each_item(
         let prefix = key[..60].escape_ascii();
         return Err(io::Error::other(format!("key {prefix}... is longer than {MAX_STORED_KEY} bytes")));
     }
-    Ok(())
+    Ok(KeysWithoutLease(without_lease))
 }
 
 fn read_users_and_roles(file: &mut Bolt<impl Read + Seek>) -> io::Result<Users> {
@@ -103,4 +126,24 @@ fn read_users_and_roles(file: &mut Bolt<impl Read + Seek>) -> io::Result<Users> 
 fn decode_protobuf<M: Message>(value: Bytes) -> io::Result<M> {
     grpc::decode_message(value)
         .map_err(|status| io::Error::other(format!("invalid value in snapshot: {}", status.message)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::offline::restore::fuzz::build_etcd_snapshot;
+
+    #[test]
+    fn a_key_whose_lease_is_missing_is_kept_and_reported() {
+        for (lease, report) in [(0, ""), (3, "; keys whose LEASE IS MISSING, so that they never expire: 1 (a)")] {
+            let mut file = Bolt::open(io::Cursor::new(build_etcd_snapshot("1", lease))).unwrap().unwrap();
+            let mut items = Vec::new();
+            let without_lease = for_each_item(&mut file, &mut |item| {
+                items.push(item);
+                Ok(())
+            });
+            assert!(matches!(&items[..], [Item::Key(_, Some(found))] if found.value == "1" && found.lease.is_none()));
+            assert_eq!(without_lease.unwrap().to_string(), report);
+        }
+    }
 }

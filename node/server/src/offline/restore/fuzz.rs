@@ -54,7 +54,7 @@ pub(crate) fn etcd_snapshot_samples() -> Vec<Vec<u8>> {
 }
 
 /// Builds a bbolt file with 128-byte pages: two meta pages, the bucket list, a branch, and a leaf with one key.
-fn build_etcd_snapshot(value: &'static str, lease: i64) -> Vec<u8> {
+pub(super) fn build_etcd_snapshot(value: &'static str, lease: i64) -> Vec<u8> {
     let words = |words: &[u32]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>();
     let leaf = |key: &[u8], value: &[u8]| {
         [&words(&[0, 0, 2 | 1 << 16, 0, 0, 16, key.len() as u32, value.len() as u32]), key, value].concat()

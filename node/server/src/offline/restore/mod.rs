@@ -12,6 +12,7 @@ mod bolt;
 mod etcd;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
+mod predecessors;
 mod ring;
 
 use std::error::Error;
@@ -45,6 +46,7 @@ use uuid::Uuid;
 pub(crate) use self::archive::ArchivePlan;
 use self::archive::{ArchiveSource, OnCorruption};
 use self::bolt::Bolt;
+use self::predecessors::{choose_predecessors, describe_predecessors};
 pub(super) use self::ring::adopt_ring_files;
 use crate::archive::ArchiveError;
 use crate::flags::{ArchiveLocation, Flags, Restore, Verify};
@@ -95,6 +97,12 @@ pub enum RestoreError {
          cluster, as for a drill. With --isolated, it is a single node for inspection"
     )]
     NoPurpose,
+    /// The backup does not tell which cluster to replace.
+    #[error(
+        "this is the backup of an isolated copy, so name the cluster to replace with --replace=ID; nothing was changed. \
+         `muster status NODE` shows the id of a running cluster, and `muster verify FILE` that of a backup's cluster"
+    )]
+    UnknownPredecessor,
     /// The data directory is in use or already holds data, and is unchanged.
     #[error(transparent)]
     Refused(#[from] DirError),
@@ -131,7 +139,7 @@ impl RestoreError {
 
 enum Source {
     Backup(Box<BufReader<Verifier<Box<dyn Read>>>>),
-    Etcd(Bolt<File>, Verified),
+    Etcd(Bolt<File>, Verified, etcd::KeysWithoutLease),
     Archive(Box<ArchiveSource>),
 }
 
@@ -144,12 +152,17 @@ struct BackupSummary {
     ring_time: Option<u64>,
     /// Whether the cluster that made the backup used `--secret`.
     is_secured: bool,
+    /// Whether an isolated copy made the backup.
+    is_isolated: bool,
 }
 
 /// Data that has been loaded and verified. [`Self::stage`] completes the restore.
 pub(crate) struct LoadedRestore {
     data: RestoredData,
     is_secured: bool,
+    /// The cluster that made the backup, unless that was etcd or an isolated copy.
+    origin: Option<Uuid>,
+    is_from_isolated_copy: bool,
     /// A human-readable description.
     pub(crate) description: String,
     /// The revision at which the store continues.
@@ -179,7 +192,7 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
     let file = if how.file == Path::new("-") { Path::new("standard input") } else { &how.file };
     let check_purpose = || how.purpose.to_arg().map(drop).ok_or(RestoreError::NoPurpose);
     // Check the source as far as possible before touching the data directory.
-    let LoadedRestore { description, revision, data, is_secured } =
+    let LoadedRestore { description, revision, data, is_secured, origin, .. } =
         if is_archive(&how.file) && !is_etcd_data_dir(&how.file) {
             check_purpose()?;
             let url = how.file.to_string_lossy();
@@ -204,10 +217,12 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
          the original. On each other node, either run the same restore first or use an empty data directory."
             .to_owned()
     } else {
-        "Once the old cluster has stopped, start this node and then the others, with their usual flags. On each other \
-         node, either run the same restore first or use an empty data directory. Keep the old directories, which may \
-         have later writes."
-            .to_owned()
+        format!(
+            "{}\nOnce the old cluster has stopped, start this node and then the others, with their usual flags. On each \
+             other node, either run the same restore first or use an empty data directory. Keep the old directories, \
+             which may have later writes.",
+            describe_predecessors(&data.predecessors, origin)
+        )
     };
     if data.has_users && !is_secured && flags.tls.secret.is_none() && !how.purpose.isolated {
         next += &format!(
@@ -246,11 +261,18 @@ fn restore_into_data_dir(
     let loaded = open(flags).and_then(|(head, source)| {
         load_source(&head, source, node, how, flags).map_err(|source| RestoreError::Load { file: file.into(), source })
     });
+    // The mark of an isolated copy is at the end of the backup.
+    let loaded = loaded.and_then(|loaded| match how.purpose.replace.as_deref() {
+        Some([]) if loaded.is_from_isolated_copy => Err(RestoreError::UnknownPredecessor),
+        Some(_) | None => Ok(loaded),
+    });
     let loaded = loaded.inspect_err(|error| {
         let had_restore = matches!(state, DirState::Restoring | DirState::Staged);
-        // If nothing has been loaded, leave the directory as it was.
+        // If the source was refused, leave the directory as it was.
         let _: Result<_, _> = match error {
-            RestoreError::Archive { .. } if !had_restore => RestoredData::discard(dir),
+            RestoreError::Archive { .. } | RestoreError::UnknownPredecessor if !had_restore => {
+                RestoredData::discard(dir)
+            }
             _ => RestoredData::remove_work_files(dir),
         };
     })?;
@@ -374,7 +396,7 @@ fn open_file(mut file: File) -> io::Result<(BackupHeader, Source)> {
     let verified = verified.map_err(|error| {
         io::Error::other(format!("{error}, or it comes from an etcd data directory. {ETCD_ADVICE}"))
     })?;
-    Ok((etcd::read_header(&mut file)?, Source::Etcd(file, verified)))
+    Ok((etcd::read_header(&mut file)?, Source::Etcd(file, verified, etcd::KeysWithoutLease::default())))
 }
 
 fn open_backup_stream(stream: impl Read + 'static, size: Option<u64>) -> io::Result<(BackupHeader, Source)> {
@@ -406,22 +428,22 @@ fn load_source(
 
     // Clients may have seen an archive's later revisions, and its other clusters.
     let mut revision = first_revision_after_restore(head, now.as_secs());
-    let mut predecessors = Vec::from_iter(head.cluster);
+    let mut origins = Vec::from_iter(head.cluster);
     let mut succession = None;
     let mut is_unauthenticated = false;
     if let Source::Archive(archive) = &source {
         succession = Some(records::ARCHIVE_SUCCESSION.set(archive.plan.succession.clone()));
         is_unauthenticated = !archive.plan.branch.timeline.is_encrypted && !how.allow_unauthenticated;
         revision = revision.max(first_revision_after_restore(&archive.plan.highest, now.as_secs()));
-        predecessors.extend(archive.plan.clusters.iter().filter(|id| Some(**id) != head.cluster));
+        origins.extend(&archive.plan.clusters);
     }
 
     // Load both keyspaces, and verify the checksum.
     let loaded = load_keyspaces(&storage, node, head, revision, &mut source, how, flags);
     // A wrong checksum explains any other error.
-    let BackupSummary { description, checksum, ring_time, is_secured } =
+    let BackupSummary { description, checksum, ring_time, is_secured, is_isolated } =
         source.verify_and_summarize(head, how.without_ring)?;
-    let (has_ring, inherited) = loaded?;
+    let (has_ring, mut inherited) = loaded?;
     remove_path_if_exists(&dir.join(REPLAY))?;
     let id = RestoreId { checksum, has_ring, is_clone: how.purpose.clone, time: now.as_secs() };
 
@@ -440,16 +462,20 @@ fn load_source(
     if !how.purpose.isolated {
         notes.push(records::ASSEMBLING.set(true));
     }
+    let named = how.purpose.replace.as_deref().unwrap_or_default();
+    let mut predecessors = choose_predecessors(&origins, named);
+    // An inherited claim may come from `--restore-if-empty`, and fence nothing. Naming its cluster states the takeover.
+    inherited.retain(|id| !named.contains(id));
     predecessors.retain(|id| is_successor(how) && !inherited.contains(id));
     if is_successor(how) {
         let note = records::Replacement {
             time: now.as_secs(),
             revision: head.revision,
             index: at.index,
-            is_stated: how.purpose.replace,
+            is_stated: how.purpose.replace.is_some(),
         };
         notes.extend(predecessors.iter().map(|id| records::REPLACED.of(id).set(note)));
-        notes.extend(succession);
+        notes.extend(succession.filter(|_| origins.iter().any(|id| predecessors.contains(id))));
     }
     offline::force_single_voter(
         &storage,
@@ -461,7 +487,8 @@ fn load_source(
     let cluster_id = how.purpose.isolated.then(world::uuid);
     let has_users = storage.state().subscribe_users().borrow().enabled;
     let data = RestoredData { id, predecessors, cluster_id, is_unauthenticated, has_users };
-    Ok(LoadedRestore { data, is_secured, description, revision })
+    let origin = head.cluster.filter(|_| !is_isolated);
+    Ok(LoadedRestore { data, is_secured, origin, is_from_isolated_copy: is_isolated, description, revision })
 }
 
 /// Whether the restored cluster follows the one that made the backup. `--restore-if-empty` gives no flag, and does.
@@ -532,7 +559,7 @@ impl Source {
     fn for_each_item(&mut self, visit: &mut impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
         match self {
             Self::Archive(archive) => archive.for_each_item(visit),
-            Self::Etcd(file, _) => etcd::for_each_item(file, visit),
+            Self::Etcd(file, _, without_lease) => etcd::for_each_item(file, visit).map(|keys| *without_lease = keys),
             Self::Backup(file) => loop {
                 match backup::decode_next_frame(file)? {
                     Item::End => return Ok(()),
@@ -553,10 +580,12 @@ impl Source {
 
     /// Verifies the checksum of the file that was loaded, and returns a summary of its content.
     fn verify_and_summarize(self, head: &BackupHeader, without_ring: bool) -> io::Result<BackupSummary> {
-        let mut ring_time = None;
+        let (mut ring_time, mut is_isolated) = (None, false);
         let (description, is_secured, verified) = match self {
             Self::Archive(archive) => return Ok(archive.summarize(without_ring)),
-            Self::Etcd(_, verified) => (format!("revision {} of etcd", head.revision), false, verified),
+            Self::Etcd(_, verified, without_lease) => {
+                (format!("revision {} of etcd{without_lease}", head.revision), false, verified)
+            }
             Self::Backup(file) => {
                 let verified = file.into_inner().finish()?;
                 let mut summary: Summary = serde_json::from_slice(&verified.last_block)?;
@@ -564,10 +593,11 @@ impl Source {
                     summary.ring_keys = None;
                 }
                 ring_time = summary.ring_keys.is_some().then_some(head.made);
+                is_isolated = summary.isolated;
                 (summary.to_string(), summary.secured, verified)
             }
         };
-        Ok(BackupSummary { description, checksum: verified.short_checksum, ring_time, is_secured })
+        Ok(BackupSummary { description, checksum: verified.short_checksum, ring_time, is_secured, is_isolated })
     }
 }
 
