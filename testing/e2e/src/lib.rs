@@ -26,6 +26,7 @@ pub mod directory;
 pub mod disk;
 pub mod etcd;
 pub mod evidence;
+pub mod fake_s3;
 pub mod faults;
 pub mod figures;
 pub mod firewall;

@@ -4,10 +4,12 @@
 //! - The archiver's requests to a directory never time out, because each abandoned request to a hung mount would keep a
 //!   thread, until the node had none left.
 //! - A directory whose mount has gone is unavailable, and not empty.
+//! - A listing is complete, or it fails.
 
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,22 +18,18 @@ use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{StreamExt, TryStreamExt};
 use muster_api::quantity::Span;
 use muster_cluster::world;
-use muster_store::disk::DISK_RESERVE_BYTES;
-use muster_store::log::free_bytes;
 use muster_store::model::archive::TimelineId;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt};
+use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cipher::MAX_OBJECT_BYTES;
-use super::{ArchiveError, s3};
+use super::{ArchiveError, directory, s3};
 use crate::flags::ArchiveLocation;
 
-/// The space that an archive leaves free in its directory, which may be on the same disk as a node's data.
-const MIN_FREE_BYTES: u64 = 4 * DISK_RESERVE_BYTES;
 /// How long a request may wait for the next bytes from the store.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a restore waits for a store that is down, unless `--timeout` says otherwise.
@@ -95,20 +93,21 @@ impl Bucket {
     /// Fails if the archive is a directory that has no room for more data. Manifests and keys skip this check, because
     /// retention needs them to free space.
     pub(super) async fn check_free_space(&self) -> Result<(), ArchiveError> {
-        if let ArchiveLocation::Directory(dir) = self.location.clone()
-            && let Ok(Some(free @ ..MIN_FREE_BYTES)) = world::spawn_blocking(move || free_bytes(&dir)).await
-        {
-            let [free, needed] = [free >> 20, MIN_FREE_BYTES >> 20];
-            return Err(ArchiveError::Unavailable(format!(
-                "its disk has {free} MiB free, and must keep {needed} MiB; add space, or lower --archive-retention"
-            )));
-        }
-        Ok(())
+        let Some(dir) = self.local_root().cloned() else { return Ok(()) };
+        world::spawn_blocking(move || directory::check_free_space(&dir)).await.map_err(ArchiveError::local)?
     }
 
     /// Stores an object durably. After an error, the object may still appear later.
-    pub(super) async fn put(&self, name: &str, content: Bytes) -> Result<(), ArchiveError> {
-        self.request(|store| {
+    ///
+    /// A locked bucket refuses to overwrite an object, as when a key is renewed or a response was lost. That counts as
+    /// a success if `is_equivalent` accepts the stored object.
+    pub(super) async fn put(
+        &self,
+        name: &str,
+        content: Bytes,
+        is_equivalent: impl FnOnce(Bytes) -> bool,
+    ) -> Result<(), ArchiveError> {
+        let refusal = self.request(|store| {
             let (name, content) = (Path::from(name), content.clone());
             let is_directory = matches!(self.location, ArchiveLocation::Directory(_));
             let put = async move {
@@ -119,9 +118,18 @@ impl Bucket {
             };
             #[cfg(simulated)]
             let put = super::simulated::put_unreliably(put);
-            put
-        })
-        .await
+            async move {
+                match put.await {
+                    // A file can be readable although its fsync has failed.
+                    Err(Failure::Permanent(cause)) if !is_directory => Ok(Some(cause)),
+                    result => result.map(|()| None),
+                }
+            }
+        });
+        match refusal.await? {
+            Some(cause) if !self.get(name).await.is_ok_and(is_equivalent) => Err(ArchiveError::Unavailable(cause)),
+            Some(_) | None => Ok(()),
+        }
     }
 
     pub(super) async fn get(&self, name: &str) -> Result<Bytes, ArchiveError> {
@@ -141,7 +149,7 @@ impl Bucket {
         // A full store must not delay the deletion that makes room.
         let impatient = Self::new(self.location.clone());
         let reading = async {
-            impatient.put("clock/now", Bytes::new()).await?;
+            impatient.put("clock/now", Bytes::new(), |_| false).await?;
             let time = impatient.modification_time("clock/now").await;
             impatient.delete("clock", |_| true).await.and(time)
         };
@@ -156,12 +164,12 @@ impl Bucket {
         after: &str,
         parse: fn(&str) -> Option<T>,
     ) -> Result<Vec<T>, ArchiveError> {
-        self.list_objects(dir, after, |object| parse(object.location.filename()?)).await
+        self.list_objects(dir, after, |path, _| parse(path.filename()?)).await
     }
 
     /// Returns the size of all objects below `dir`, in bytes.
     pub(super) async fn stored_bytes(&self, dir: &str) -> Result<u64, ArchiveError> {
-        Ok(self.list_objects(dir, "", |object| Some(object.size)).await?.into_iter().sum())
+        Ok(self.list_objects(dir, "", |_, size| Some(size)).await?.into_iter().sum())
     }
 
     /// Lists the subdirectories of `dir` in ascending order. Skips the names that `parse` rejects.
@@ -170,18 +178,22 @@ impl Bucket {
         dir: &str,
         parse: fn(&str) -> Option<T>,
     ) -> Result<Vec<T>, ArchiveError> {
-        let dir = &Path::from(dir);
-        let listing = self
-            .request(|store| async move { self.unless_stalled(store.list_with_delimiter(Some(dir))).await })
-            .await?;
-        let mut names = Vec::from_iter(listing.common_prefixes.iter().filter_map(|dir| parse(dir.filename()?)));
+        let listing = self.request(|store| async move {
+            if let Some(root) = self.local_root() {
+                let listing = self.list_local(root.join(dir), "").await?;
+                return Ok(Vec::from_iter(listing.directories.iter().filter_map(|name| parse(name))));
+            }
+            let listing = self.unless_stalled(store.list_with_delimiter(Some(&dir.into()))).await?;
+            Ok(Vec::from_iter(listing.common_prefixes.iter().filter_map(|dir| parse(dir.filename()?))))
+        });
+        let mut names = listing.await?;
         names.sort();
         Ok(names)
     }
 
     /// Deletes the objects below `dir` whose file names `is_obsolete` selects.
     pub(super) async fn delete(&self, dir: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<(), ArchiveError> {
-        let select = |object: ObjectMeta| is_obsolete(object.location.filename()?).then_some(object.location);
+        let select = |path: Path, _| is_obsolete(path.filename()?).then_some(path);
         let obsolete = &self.list_objects(dir, "", select).await?;
         self.request(|store| async move {
             let mut results = store.delete_stream(stream::iter(obsolete.clone()).map(Ok).boxed());
@@ -198,35 +210,62 @@ impl Bucket {
 
     /// Removes what is left of `dir` once it has no objects. A file system lists even empty directories.
     pub(super) async fn remove_directory(&self, dir: &str) -> Result<(), ArchiveError> {
-        let path = match &self.location {
-            ArchiveLocation::Directory(root) if !cfg!(simulated) => root.join(dir),
-            _ => return Ok(()),
-        };
+        let Some(path) = self.local_root().map(|root| root.join(dir)) else { return Ok(()) };
         match world::spawn_blocking(move || fs::remove_dir_all(path)).await.map_err(ArchiveError::local)? {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
             Ok(()) | Err(_) => Ok(()),
         }
     }
 
+    /// Passes the path and the size of each object below `dir` to `select`.
     async fn list_objects<T>(
         &self,
         dir: &str,
         after: &str,
-        select: impl Fn(ObjectMeta) -> Option<T>,
+        select: impl Fn(Path, u64) -> Option<T>,
     ) -> Result<Vec<T>, ArchiveError> {
         let select = &select;
         self.request(|store| async move {
+            let mut selected = Vec::new();
+            if let Some(root) = self.local_root() {
+                let mut pending = vec![(dir.to_owned(), after)];
+                while let Some((dir, after)) = pending.pop() {
+                    let listing = self.list_local(root.join(&dir), after).await?;
+                    pending.extend(listing.directories.iter().map(|name| (format!("{dir}/{name}"), "")));
+                    for (name, size) in listing.files {
+                        selected.extend(Path::parse(format!("{dir}/{name}")).ok().and_then(|path| select(path, size)));
+                    }
+                }
+                return Ok(selected);
+            }
             let mut objects = match after {
                 "" => store.list(Some(&dir.into())),
                 _ => store.list_with_offset(Some(&dir.into()), &format!("{dir}/{after}").into()),
             };
-            let mut selected = Vec::new();
             while let Some(object) = self.unless_stalled(objects.try_next()).await? {
-                selected.extend(select(object));
+                selected.extend(select(object.location, object.size));
             }
             Ok(selected)
         })
         .await
+    }
+
+    async fn list_local(&self, dir: PathBuf, after: &str) -> Result<directory::Listing, Failure> {
+        let after = after.to_owned();
+        let listing = world::spawn_blocking(move || directory::list(&dir, &after));
+        self.unless_stalled(async { listing.await.map_err(|error| Failure::Permanent(error.to_string()))? }).await
+    }
+
+    /// Returns the archive's directory, if its objects are real files.
+    fn local_root(&self) -> Option<&PathBuf> {
+        #[cfg(simulated)]
+        if super::simulated::store().is_some() {
+            return None;
+        }
+        match &self.location {
+            ArchiveLocation::Directory(root) => Some(root),
+            ArchiveLocation::S3 { .. } => None,
+        }
     }
 
     /// Appends the rest of an object to `received`. The inner error says that the object is missing or corrupt.
@@ -326,11 +365,7 @@ impl Bucket {
     /// Fails if the archive is a directory that is missing, or that an empty directory has replaced. The directory is
     /// never created, because an empty archive would let empty nodes bootstrap.
     async fn check_root(&self) -> Result<(), Failure> {
-        let ArchiveLocation::Directory(dir) = self.location.clone() else { return Ok(()) };
-        #[cfg(simulated)]
-        if super::simulated::store().is_some() {
-            return Ok(());
-        }
+        let Some(dir) = self.local_root().cloned() else { return Ok(()) };
         let known = *self.known_root.lock();
         let inspect = move || {
             let root = fs::metadata(&dir).ok().filter(fs::Metadata::is_dir).map(|it| (it.dev(), it.ino()))?;
@@ -404,20 +439,41 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn a_listing_of_a_directory_is_complete_or_fails() {
+        let dir = tempfile::tempdir().unwrap();
+        let bucket = Bucket::new(ArchiveLocation::Directory(dir.path().into()));
+        for name in ["log/1/a", "log/1/b", "log/2/c"] {
+            bucket.put(name, "data".into(), |_| false).await.unwrap();
+        }
+        fs::write(dir.path().join("log/1/d#1"), "an unfinished upload").unwrap();
+        let name = |name: &str| Some(name.to_owned());
+        assert_eq!(bucket.list("log/1", "a", name).await.unwrap(), ["b"]);
+        assert_eq!(bucket.list_directories("log", name).await.unwrap(), ["1", "2"]);
+        assert_eq!(bucket.stored_bytes("log").await.unwrap(), 12);
+        assert!(bucket.list("log/3", "", name).await.unwrap().is_empty());
+
+        // A link to itself is an entry that even root cannot `stat`.
+        std::os::unix::fs::symlink("3", dir.path().join("log/3")).unwrap();
+        assert!(bucket.list_directories("log", name).await.is_err());
+        assert!(bucket.delete("log", |_| true).await.is_err());
+        assert_eq!(bucket.get("log/2/c").await.unwrap(), "data");
+    }
+
+    #[tokio::test]
     async fn a_directory_that_has_gone_is_not_empty() {
         let parent = tempfile::tempdir().unwrap();
         let [dir, moved] = ["archive", "moved"].map(|name| parent.path().join(name));
         fs::create_dir(&dir).unwrap();
         let bucket = Bucket::new(ArchiveLocation::Directory(dir.clone()));
         let name = format!("{}/keys/plain", TimelineId { number: 1, cluster: uuid::Uuid::nil(), nonce: 0 });
-        bucket.put(&name, "key".into()).await.unwrap();
+        bucket.put(&name, "key".into(), |_| false).await.unwrap();
 
         fs::rename(&dir, &moved).unwrap();
         for has_mount_point in [false, true] {
             if has_mount_point {
                 fs::create_dir(&dir).unwrap();
             }
-            assert!(matches!(bucket.put(&name, "key".into()).await, Err(ArchiveError::Unavailable(_))));
+            assert!(matches!(bucket.put(&name, "key".into(), |_| true).await, Err(ArchiveError::Unavailable(_))));
             assert!(matches!(bucket.get(&name).await, Err(ArchiveError::Unavailable(_))));
             assert!(bucket.list_directories("", TimelineId::parse).await.is_err());
         }

@@ -49,16 +49,29 @@ pub(super) fn check_release(object: &[u8]) -> Result<(), ArchiveError> {
 /// Verifies and decodes the object `name`.
 pub(super) fn unseal<T: DeserializeOwned>(key: &Key, name: &str, object: Bytes) -> Result<T, ArchiveError> {
     match object.strip_prefix(MAGIC) {
-        Some([FORMAT, ..]) => decrypt(&derive_cipher(key)?, name, &mut Vec::from(object)[MAGIC.len() + 1..])
+        Some([FORMAT, ..]) => decrypt(&derive_cipher(key)?, name, &mut Vec::from(object))
+            .and_then(decode)
             .ok_or_else(|| ArchiveError::Corrupt(name.to_owned())),
         Some([_, ..]) => Err(ArchiveError::UnknownFormat(name.to_owned())),
         Some([]) | None => Err(ArchiveError::Corrupt(name.to_owned())),
     }
 }
 
-fn decrypt<T: DeserializeOwned>(cipher: &LessSafeKey, name: &str, sealed: &mut [u8]) -> Option<T> {
-    let (nonce, body) = sealed.split_first_chunk_mut::<NONCE_LEN>()?;
-    let body = cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), body).ok()?;
+/// Whether two versions of the object `name` are intact, and differ only in their nonces.
+pub(super) fn have_same_content(key: &Key, name: &str, objects: [Bytes; 2]) -> bool {
+    let Ok(cipher) = derive_cipher(key) else { return false };
+    let has_same_header = objects[0].get(..=MAGIC.len()) == objects[1].get(..=MAGIC.len());
+    let [mut first, mut second] = objects.map(Vec::from);
+    let first = decrypt(&cipher, name, &mut first);
+    has_same_header && first.is_some() && first == decrypt(&cipher, name, &mut second)
+}
+
+fn decrypt<'a>(cipher: &LessSafeKey, name: &str, object: &'a mut [u8]) -> Option<&'a [u8]> {
+    let (nonce, body) = object.get_mut(MAGIC.len() + 1..)?.split_first_chunk_mut::<NONCE_LEN>()?;
+    Some(cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), body).ok()?)
+}
+
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     let (length, compressed) = lz4_flex::block::uncompressed_size(body).ok()?;
     postcard::from_bytes(&lz4_flex::block::decompress(compressed, length.min(MAX_OBJECT_BYTES)).ok()?).ok()
 }
@@ -88,10 +101,13 @@ mod tests {
         assert_eq!(unseal::<String>(&key, "name", object.clone()).unwrap(), content);
         assert!(unseal::<String>(&key, "other", object.clone()).is_err());
         assert!(unseal::<String>(&generate_key().unwrap(), "name", object.clone()).is_err());
+        let matches = |other| have_same_content(&key, "name", [object.clone(), other]);
+        assert!(matches(seal(&key, "name", &content).unwrap()) && !matches(seal(&key, "name", &"other").unwrap()));
         for at in 0..object.len() {
             let mut flipped = object.to_vec();
             flipped[at] ^= 1;
             for broken in [flipped.into(), object.slice(..at)] {
+                assert!(!matches(Bytes::clone(&broken)));
                 assert!(unseal::<String>(&key, "name", broken).unwrap_err().is_corruption());
             }
         }

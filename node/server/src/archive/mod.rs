@@ -21,6 +21,7 @@ mod branch;
 mod bucket;
 mod catalog;
 mod cipher;
+mod directory;
 mod error;
 mod objects;
 mod replay;

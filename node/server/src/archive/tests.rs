@@ -288,7 +288,7 @@ async fn forged_names_and_indexes_neither_stall_nor_fool_a_reader() {
     let read = async || Catalog::read(&bucket, &secrets).await.unwrap();
 
     let segment = SegmentName { first: 1, last: 1 << 62, epoch: 1, ..SegmentName::default() };
-    bucket.put(&writer.segment_path(segment), "".into()).await.unwrap();
+    bucket.put(&writer.segment_path(segment), "".into(), |_| false).await.unwrap();
     assert!(matches!(read().await.judge(id(1), manifest.id, 10), Verdict::Intact(own) if own.last_index() == 10));
 
     for (serial, index, readable_end) in [(11, u64::MAX, 10), (12, 1 << 62, 1 << 62)] {

@@ -3,6 +3,7 @@
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use muster_cluster::keyring::{Key, Keyring};
 use muster_cluster::world;
 use muster_store::log::LogRecord;
@@ -88,7 +89,7 @@ impl Timeline {
     pub(crate) async fn write_data_key(&self, secrets: &Keyring) -> Result<(), ArchiveError> {
         for (name, secret) in self.wrapping_keys(secrets) {
             let object = self.path(&format!("keys/{name}"));
-            self.bucket.put(&object, cipher::seal(&secret, &object, self.data_key.secret())?).await?;
+            self.put(&secret, &object, cipher::seal(&secret, &object, self.data_key.secret())?).await?;
         }
         Ok(())
     }
@@ -287,7 +288,12 @@ impl Timeline {
     async fn write(&self, name: String, content: impl Serialize + Send + 'static) -> Result<(), ArchiveError> {
         let (key, own_name) = (self.data_key.clone(), name.clone());
         let object = world::spawn_blocking(move || cipher::seal(&key, &own_name, &content));
-        self.bucket.put(&name, object.await.map_err(ArchiveError::local)??).await
+        self.put(&self.data_key, &name, object.await.map_err(ArchiveError::local)??).await
+    }
+
+    /// Stores an object that was sealed with `key`.
+    async fn put(&self, key: &Key, name: &str, object: Bytes) -> Result<(), ArchiveError> {
+        self.bucket.put(name, object.clone(), |stored| cipher::have_same_content(key, name, [stored, object])).await
     }
 
     async fn read<T: DeserializeOwned + Send + 'static>(&self, name: String) -> Result<T, ArchiveError> {

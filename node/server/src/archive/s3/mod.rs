@@ -1,5 +1,7 @@
 //! Configures the S3 client from the `AWS_*` variables, and explains its errors.
 
+mod responses;
+
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
@@ -7,10 +9,23 @@ use std::time::Duration;
 
 use http::StatusCode;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::client::HttpError;
 use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig, RetryError};
 
+use self::responses::CheckingConnector;
 use super::bucket::Failure;
+
+/// The error codes with a status of 400 after which a retry may succeed. Most come from STS, which reports an invalid or
+/// expired token also while it cannot reach the identity provider, or until the token's file is renewed.
+const TRANSIENT_CODES: [&str; 6] = [
+    "RequestTimeout",
+    "Throttling",
+    "ThrottlingException",
+    "IDPCommunicationError",
+    "InvalidIdentityToken",
+    "ExpiredTokenException",
+];
 
 /// What to do about a certificate error, by a part of its text. The HTTP client hides the error's type.
 const CERTIFICATE_ADVICE: [(&str, &str); 4] = [
@@ -48,7 +63,8 @@ fn configure(variables: &BTreeMap<String, String>) -> Result<AmazonS3Builder, St
         let cas = read_ca_bundle(path).map_err(|error| format!("cannot use AWS_CA_BUNDLE {path}: {error}"))?;
         options = cas.into_iter().fold(options, ClientOptions::with_root_certificate);
     }
-    let mut builder = AmazonS3Builder::new().with_client_options(options).with_retry(retries);
+    let mut builder =
+        AmazonS3Builder::new().with_client_options(options).with_retry(retries).with_http_connector(CheckingConnector);
     // A bucket with Object Lock refuses uploads without a checksum. Amazon's own clients have the same switch.
     if variables.get("AWS_REQUEST_CHECKSUM_CALCULATION").is_none_or(|it| !it.eq_ignore_ascii_case("when_required")) {
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
@@ -65,8 +81,11 @@ fn configure(variables: &BTreeMap<String, String>) -> Result<AmazonS3Builder, St
     };
     let endpoint = without_user_info(&endpoint);
     builder = builder.with_config(key, &endpoint);
+    let has_tls_for_credentials = variables.contains_key("AWS_WEB_IDENTITY_TOKEN_FILE")
+        || variables.get("AWS_CONTAINER_CREDENTIALS_FULL_URI").is_some_and(|url| url.starts_with("https:"));
     match endpoint.parse::<http::Uri>().as_ref().map(http::Uri::scheme_str) {
         Ok(Some("https")) => Ok(builder),
+        Ok(Some("http")) if has_tls_for_credentials => Ok(builder.with_allow_http(true)),
         // The client would otherwise refuse to start on a machine without CA certificates.
         Ok(Some("http")) => Ok(builder
             .with_allow_http(true)
@@ -99,23 +118,27 @@ impl From<object_store::Error> for Failure {
         let code = xml_element(&text, "Code");
         let host = text.split_once("://").and_then(|(_, url)| url.split(['/', ' ']).next());
 
-        // Without other credentials, the client asks the metadata service of EC2.
-        if text.contains("/latest/api/token") {
-            return Self::Permanent("found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".to_owned());
-        }
         if let Some((_, advice)) = CERTIFICATE_ADVICE.iter().find(|(sign, _)| cause.contains(sign)) {
             return Self::Permanent(format!("{cause} ({advice})"));
         }
         let message = match (code, xml_element(&text, "Message"), host) {
+            // Without other credentials, the client asks the metadata service of EC2.
+            _ if text.contains("/latest/api/token") => format!(
+                "found no credentials, and EC2's metadata service failed ({cause}); outside EC2, set AWS_ACCESS_KEY_ID \
+                 and AWS_SECRET_ACCESS_KEY"
+            ),
             (Some(code), Some(message), _) => format!("{} ({code})", message.trim_end_matches('.')),
             (_, _, Some(host)) => format!("the request to {host} failed: {cause}"),
             (_, _, None) => cause,
         };
         let is_transient = match status {
             Some(StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS) => true,
-            Some(status) => status.is_server_error() || code == Some("RequestTimeout"),
-            // The connection has failed. All other errors come from the settings or from a directory.
-            None => chain.iter().any(|error| error.is::<object_store::client::HttpError>()),
+            Some(status) => status.is_server_error() || code.is_some_and(|code| TRANSIENT_CODES.contains(&code)),
+            // The connection has failed, or the response is garbled. Other errors come from the settings or a directory.
+            None => {
+                chain.iter().any(|error| error.is::<HttpError>() || error.is::<quick_xml::DeError>())
+                    || text.contains("Invalid AssumeRoleWithWebIdentity response")
+            }
         };
         match error {
             object_store::Error::NotFound { .. } => Self::NotFound(message),
@@ -151,6 +174,17 @@ mod tests {
             builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_some()
         };
         assert!(has_checksum("when_supported") && !has_checksum("when_required"));
+    }
+
+    #[test]
+    fn a_store_without_tls_leaves_the_cas_to_sts() {
+        let lacks_cas = |name: &str| {
+            let variables = [("AWS_ENDPOINT_URL", "http://host:9000"), (name, "value")];
+            let builder = configure(&variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
+            builder.unwrap().get_config_value(&AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates))
+        };
+        assert_eq!(lacks_cas("AWS_ACCESS_KEY_ID").unwrap(), "true");
+        assert_eq!(lacks_cas("AWS_WEB_IDENTITY_TOKEN_FILE").unwrap(), "false");
     }
 
     #[test]
