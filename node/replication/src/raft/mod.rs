@@ -179,7 +179,7 @@ impl Replication {
         let log_store = log_store::LogStore::new(storage.log().clone(), storage.state().clone());
         let waits_for_space = Arc::new(AtomicBool::new(false));
         let disk = state_machine::DiskSpaceWaiter { log: storage.log().clone(), waits: waits_for_space.clone() };
-        let machine = state_machine::StateMachine::new(storage.state().clone(), disk);
+        let machine = state_machine::StateMachine::new(storage.state().clone(), log_store.clone(), disk);
         let config = Arc::new(options::build_openraft_config(&options)?);
         let raft = Raft::new(NodeId(options.id), config, network, log_store.clone(), machine).await;
         let raft = raft.map_err(RaftError::fatal)?;

@@ -4,7 +4,7 @@
 //! serve as a fencing token.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use muster_store::model::{Outcome, Position, Write};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -79,6 +79,9 @@ pub struct Batch {
     pub writes: Arc<[Write]>,
 }
 
+/// Marks a stub by its address, which no decoded batch can have.
+static STUB_WRITES: LazyLock<Arc<[Write]>> = LazyLock::new(|| Vec::new().into());
+
 /// The result of a [`Batch`]: one outcome for each write, in order. Empty for entries without a command.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
@@ -101,9 +104,21 @@ impl Batch {
     pub fn new(log_time_ms: u64, writes: Vec<Write>) -> Self {
         Self { log_time_ms, writes: writes.into() }
     }
+
+    /// Returns a stand-in for a batch whose writes are still in the log (see `raft/store/stubs.rs`).
+    pub(super) fn stub() -> Self {
+        Self { log_time_ms: 0, writes: STUB_WRITES.clone() }
+    }
+
+    pub(super) fn is_stub(&self) -> bool {
+        Arc::ptr_eq(&self.writes, &STUB_WRITES)
+    }
 }
 
 fn serialize_writes<S: Serializer>(writes: &Arc<[Write]>, serializer: S) -> Result<S::Ok, S::Error> {
+    if Arc::ptr_eq(writes, &STUB_WRITES) {
+        return Err(serde::ser::Error::custom("the entry is a stub without its writes"));
+    }
     writes.as_ref().serialize(serializer)
 }
 

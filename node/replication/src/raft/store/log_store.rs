@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream, Stream, TryStreamExt};
 use muster_cluster::world::spawn_blocking;
 use muster_store::log::recent::Recent;
 use muster_store::log::{Callback, Log, LogError, LogRecord};
@@ -19,16 +18,14 @@ use muster_store::model::{Landmarks, LeaseId, Position};
 use muster_store::state::State;
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry;
-use openraft::errors::LeaderChanged;
-use openraft::storage::{
-    IOFlushed, LeaderBoundedStreamError, LeaderBoundedStreamResult, LogState, RaftLogReader, RaftLogStorage,
-};
+use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::lease_ends::LeaseEnds;
 use super::state_machine::to_state_entry;
-use crate::raft::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, to_log_position, to_raft_log_id};
+use super::stubs::into_stub;
+use crate::raft::types::{Entry, LogId, Payload, TypeConfig, Vote, to_log_position, to_raft_log_id};
 use crate::raft::wire::{Commit, FollowerState};
 
 /// The capacity of the cache of recent entries, in encoded bytes. Decoded entries take two or three times as much.
@@ -74,7 +71,7 @@ impl LogStore {
     }
 
     /// Returns the first entries of `from..to`, up to [`CHUNK_BYTES`], from the cache or else from disk.
-    async fn read_chunk(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+    pub(super) async fn read_chunk(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let to = to.min(self.log.bounds().last.map_or(0, |last| last.index + 1));
         if from >= to {
             return Ok(Vec::new());
@@ -96,20 +93,6 @@ impl LogStore {
         let read =
             move || log.read(from, to, CHUNK_BYTES)?.into_iter().map(decode_log_entry).collect::<Result<Vec<_>, _>>();
         spawn_blocking(read).await.map_err(io::Error::other)?.map_err(io::Error::other)
-    }
-
-    /// Streams the entries of a range. If `leader` is given, the stream fails as soon as the leader changes.
-    fn stream_entries(
-        &self,
-        range: &impl RangeBounds<u64>,
-        leader: Option<LeaderId>,
-    ) -> BoxStream<'static, LeaderBoundedStreamResult<TypeConfig>> {
-        let (from, to) = to_half_open_bounds(range);
-        let chunks = ChunkedReader { store: self.clone(), from, to, leader, chunk: Vec::new().into_iter() };
-        let next = |mut chunks: ChunkedReader| async move {
-            chunks.next_entry().await.map(|next| next.map(|entry| (entry, chunks)))
-        };
-        Box::pin(stream::try_unfold(chunks, next))
     }
 
     /// Returns the term and the applied index that this follower sends with a read index request. The term of the saved
@@ -188,14 +171,6 @@ impl LogStore {
         self.log.vote().map(decode).transpose()
     }
 
-    /// Fails unless `leader` is still the leader according to this node's saved vote.
-    fn ensure_still_leader(&self, leader: &LeaderId) -> Result<(), LeaderBoundedStreamError<TypeConfig>> {
-        match self.saved_vote()? {
-            Some(vote) if vote.leader_id == *leader && vote.committed => Ok(()),
-            other => Err(LeaderChanged::new(*leader, other).into()),
-        }
-    }
-
     /// Persists the state up to `purged`. Returns false if the disk has no space for that.
     async fn persist_state_up_to(&self, purged: LogId) -> io::Result<bool> {
         let Some(state) = self.state.clone() else { return Ok(true) };
@@ -256,6 +231,7 @@ fn to_half_open_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
+    /// Returns [stubs](super::stubs) in place of the entries that have writes.
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -266,14 +242,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
             let chunk = self.read_chunk(from, to).await?;
             let Some(last) = chunk.last() else { return Ok(entries) };
             from = last.log_id.index + 1;
-            entries.extend(chunk);
+            entries.extend(chunk.into_iter().map(into_stub));
         }
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         match self.read_chunk(start, end).await {
-            // Only replication calls this method. An error would stop Raft, whereas openraft retries after an empty
-            // result. Meanwhile the healer purges the corrupt entry, and the follower gets a snapshot.
+            // Only replication calls this method. An error would stop Raft, so this is a workaround: openraft's contract
+            // forbids an empty result, but 0.10.2 logs a warning and retries. Meanwhile the healer purges the corrupt
+            // entry, and the follower gets a snapshot.
             Err(_) if self.log.is_corrupt() => {
                 tokio::time::sleep(CORRUPT_READ_DELAY).await;
                 Ok(Vec::new())
@@ -282,63 +259,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         }
     }
 
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
-    where
-        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
-    {
-        self.stream_entries(&range, None).map_err(|error| match error {
-            LeaderBoundedStreamError::IoError(error) => error,
-            LeaderBoundedStreamError::LeaderChanged(changed) => io::Error::other(changed),
-        })
-    }
-
-    async fn leader_bounded_stream<RB>(
-        &mut self,
-        leader: LeaderId,
-        range: RB,
-    ) -> impl Stream<Item = LeaderBoundedStreamResult<TypeConfig>> + OptionalSend
-    where
-        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
-    {
-        self.stream_entries(&range, Some(leader))
-    }
-
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
         self.saved_vote()
-    }
-}
-
-/// A range of entries that is read in chunks.
-struct ChunkedReader {
-    store: LogStore,
-    from: u64,
-    to: u64,
-    /// The stream ends with an error if another node leads.
-    leader: Option<LeaderId>,
-    chunk: std::vec::IntoIter<Entry>,
-}
-
-impl ChunkedReader {
-    /// Returns the next entry, or `None` at the end of the range.
-    async fn next_entry(&mut self) -> Result<Option<Entry>, LeaderBoundedStreamError<TypeConfig>> {
-        // Check the leader before every entry, because this leader's entries may be replaced as soon as another node
-        // leads.
-        if let Some(leader) = &self.leader {
-            self.store.ensure_still_leader(leader)?;
-        }
-        if let Some(entry) = self.chunk.next() {
-            return Ok(Some(entry));
-        }
-        let chunk = self.store.read_chunk(self.from, self.to).await?;
-        // Check the leader again, because a new leader may have replaced these entries while they were being read.
-        if let Some(leader) = &self.leader {
-            self.store.ensure_still_leader(leader)?;
-        }
-        if let Some(last) = chunk.last() {
-            self.from = last.log_id.index + 1;
-        }
-        self.chunk = chunk.into_iter();
-        Ok(self.chunk.next())
     }
 }
 
@@ -457,6 +379,7 @@ mod tests {
     use openraft::type_config::TypeConfigExt;
 
     use super::*;
+    use crate::raft::store::stubs::StubLoader;
     use crate::raft::types::{Batch, NodeId};
 
     fn open(dir: &tempfile::TempDir) -> Storage {
@@ -493,9 +416,27 @@ mod tests {
             assert!((5..12).contains(&chunk.len()), "{} entries of 100 kB are about a piece", chunk.len());
             assert_eq!(chunk, entries[from as usize..][..chunk.len()]);
         }
-        assert_eq!(store.try_get_log_entries(..).await.unwrap(), entries);
-        let streamed: Vec<_> = store.entries_stream(3..77).await.map(Result::unwrap).collect().await;
-        assert_eq!(indices(&streamed), (3..77).collect::<Vec<_>>());
+    }
+
+    #[tokio::test]
+    async fn entries_that_wait_to_be_applied_hold_no_writes() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = open(&dir);
+        let mut store = LogStore::new(storage.log().clone(), storage.state().clone());
+        let mut entries: Vec<_> = (0..100).map(|index| entry(1, index)).collect();
+        entries[5].payload = Payload::Blank;
+        append(&mut store, entries.clone()).await;
+        let stubs: Vec<_> = store.entries_stream(3..97).await.map(Result::unwrap).collect().await;
+        assert_eq!(indices(&stubs), Vec::from_iter(3..97));
+        let mut loader = StubLoader::default();
+        for stub in stubs {
+            let whole = &entries[stub.log_id.index as usize];
+            if let Payload::Normal(batch) = &stub.payload {
+                assert!(batch.writes.is_empty());
+                postcard::to_stdvec(&stub).expect_err("a stub must reach no log");
+            }
+            assert_eq!(&loader.load(&store, stub, 96 - whole.log_id.index as usize).await.unwrap(), whole);
+        }
     }
 
     #[tokio::test]
@@ -510,23 +451,7 @@ mod tests {
         storage.state().apply(&[first]).unwrap();
         append(&mut store, entries[2..].to_vec()).await;
         assert!(store.recent.lock().range(0, 3).is_none() && store.recent.lock().range(1, 3).is_some());
-        assert_eq!(store.try_get_log_entries(..).await.unwrap(), entries);
-    }
-
-    #[tokio::test]
-    async fn a_stream_ends_as_soon_as_another_node_leads() {
-        let dir = tempfile::tempdir().unwrap();
-        let storage = open(&dir);
-        let mut store = LogStore::new(storage.log().clone(), storage.state().clone());
-        append(&mut store, (0..20).map(|index| entry(1, index)).collect()).await;
-        let leader = Vote::new_committed(1, NodeId::default());
-        store.save_vote(&leader).await.unwrap();
-        let mut reader = store.clone();
-        let mut stream = Box::pin(reader.leader_bounded_stream(leader.leader_id, 0..20).await);
-        assert_eq!(stream.next().await.unwrap().unwrap().log_id.index, 0);
-        store.save_vote(&Vote::new(2, NodeId::from(9))).await.unwrap();
-        assert!(matches!(stream.next().await, Some(Err(LeaderBoundedStreamError::LeaderChanged(_)))));
-        assert!(stream.next().await.is_none());
+        assert_eq!(store.limited_get_log_entries(0, 3).await.unwrap(), entries);
     }
 
     #[tokio::test]

@@ -3,6 +3,7 @@
 mod lease_ends;
 pub(super) mod log_store;
 pub(super) mod state_machine;
+mod stubs;
 #[cfg(test)]
 mod suite;
 

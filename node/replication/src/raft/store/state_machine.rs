@@ -19,6 +19,8 @@ use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 
 use super::Snapshot;
+use super::log_store::LogStore;
+use super::stubs::StubLoader;
 use crate::raft::types::{
     Applied, Entry, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig, to_log_position, to_raft_log_id,
 };
@@ -59,6 +61,7 @@ impl SnapshotData {
 #[derive(Debug, Clone)]
 pub(crate) struct StateMachine {
     state: Arc<State>,
+    log: LogStore,
     disk: Option<DiskSpaceWaiter>,
 }
 
@@ -83,13 +86,13 @@ impl DiskSpaceWaiter {
 impl StateMachine {
     /// Creates a state machine that applies nothing while the disk is at [`DiskSpace::Critical`]. The log keeps the
     /// entries, and reads see the state as last applied.
-    pub(crate) fn new(state: Arc<State>, disk: DiskSpaceWaiter) -> Self {
-        Self { state, disk: Some(disk) }
+    pub(crate) fn new(state: Arc<State>, log: LogStore, disk: DiskSpaceWaiter) -> Self {
+        Self { state, log, disk: Some(disk) }
     }
 
     #[cfg(test)]
-    pub(in crate::raft) fn without_disk_guard(state: Arc<State>) -> Self {
-        Self { state, disk: None }
+    pub(in crate::raft) fn without_disk_guard(state: Arc<State>, log: LogStore) -> Self {
+        Self { state, log, disk: None }
     }
 
     /// If `result` is an out-of-space error, waits until the disk has space again before returning it. Any error stops
@@ -168,6 +171,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
+        let mut loader = StubLoader::default();
         loop {
             let mut batch = Vec::new();
             let mut responders = Vec::new();
@@ -175,7 +179,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             while batch.len() < BATCH_ENTRIES && bytes < BATCH_BYTES {
                 let Some(next) = entries.next().await else { break };
                 let (entry, responder) = next?;
-                let entry = to_state_entry(entry)?;
+                let entry = to_state_entry(loader.load(&self.log, entry, entries.size_hint().0).await?)?;
                 // Even a small entry may copy large stored values. Such an entry ends the batch, so that the free space
                 // is checked again before the next entry.
                 bytes += if copies_stored_values(&entry.change) { BATCH_BYTES } else { entry.change.size() };
@@ -288,7 +292,8 @@ mod tests {
         let options = StorageOptions { cache_bytes: 1 << 20, reserve_bytes: 1 << 60, ..StorageOptions::default() };
         let storage = Storage::open(dir.path(), &options).unwrap();
         let disk = DiskSpaceWaiter { log: storage.log().clone(), waits: Arc::new(AtomicBool::new(true)) };
-        let mut machine = StateMachine::new(storage.state().clone(), disk.clone());
+        let log = LogStore::new(storage.log().clone(), storage.state().clone());
+        let mut machine = StateMachine::new(storage.state().clone(), log, disk.clone());
         let entry = Entry {
             log_id: to_raft_log_id(muster_store::model::Position { term: 1, index: 0 }),
             payload: Payload::Blank,
@@ -311,7 +316,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let options = StorageOptions { cache_bytes: 1 << 20, ..StorageOptions::default() };
         let storage = Storage::open(dir.path(), &options).unwrap();
-        let mut machine = StateMachine::without_disk_guard(storage.state().clone());
+        let log = LogStore::new(storage.log().clone(), storage.state().clone());
+        let mut machine = StateMachine::without_disk_guard(storage.state().clone(), log);
         let entry = Entry {
             log_id: to_raft_log_id(muster_store::model::Position { term: 1, index: 0 }),
             payload: Payload::Blank,

@@ -4,6 +4,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::RangeBounds;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use futures_util::{Stream, StreamExt, stream};
@@ -21,14 +22,19 @@ use super::state_machine::{SnapshotData, StateMachine};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
 fn open_log(dir: &TempDir) -> LogStore {
-    let options = LogOptions { segment_bytes: 16 << 10, reserve_bytes: 0 };
-    LogStore::without_state_check(Arc::new(Log::open(&dir.path().join("log"), &options).unwrap()))
+    open_log_at(&dir.path().join("log"))
 }
 
+fn open_log_at(path: &Path) -> LogStore {
+    let options = LogOptions { segment_bytes: 16 << 10, reserve_bytes: 0 };
+    LogStore::without_state_check(Arc::new(Log::open(path, &options).unwrap()))
+}
+
+/// The suite applies no writes, so the state machine never reads its log. It gets an empty one, which lets the log under
+/// test restart.
 fn open_state(dir: &TempDir) -> StateMachine {
-    StateMachine::without_disk_guard(Arc::new(
-        State::open(&dir.path().join("state"), &StorageOptions::default()).unwrap(),
-    ))
+    let state = State::open(&dir.path().join("state"), &StorageOptions::default()).unwrap();
+    StateMachine::without_disk_guard(Arc::new(state), open_log_at(&dir.path().join("unused")))
 }
 
 struct Plain;
