@@ -4,7 +4,7 @@
 #   export MUSTER_ARCHIVE_DIR=/mnt/backups/muster
 #   docker compose -f docker/compose.yaml -f docker/compose.archive.yaml up
 #
-# The ring (/d) is only in the daily snapshots. Run `muster archive snapshot` before you delete the volumes.
+# The ring (/d) is not archived continuously. Run `muster archive snapshot` before you delete the volumes.
 #
 # The directory belongs on another disk than Docker's volumes. For a bucket, remove the volume, set MUSTER_ARCHIVE to
 # s3://BUCKET/PATH, and add the AWS_* variables. See docs/operations/backup.md.

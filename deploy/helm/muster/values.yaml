@@ -32,7 +32,7 @@ allowedNetworks: [0.0.0.0/0, "::/0"]
 
 persistence:
   # Without volumes, the data survives a restart of all pods only in the archive. The ring (/d) then loses all writes
-  # since the archive's last snapshot, which may be a day old. Run `muster archive snapshot` before a planned stop.
+  # since it was last saved: a minute's worth, or more if it is large. Run `muster archive snapshot` before a planned stop.
   enabled: true
   # In Gi or Ti. A node needs at least 1Gi.
   size: 10Gi
@@ -42,7 +42,7 @@ persistence:
   directory: node
 
 archive:
-  # Backs up to s3://BUCKET/PATH: /kv continuously, and the ring (/d) only with the daily snapshot.
+  # Backs up to s3://BUCKET/PATH: /kv continuously, and the ring (/d) every minute, or less often if it is large.
   url: ""
   # A Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and if needed AWS_REGION and AWS_ENDPOINT_URL.
   existingSecret: ""
@@ -50,7 +50,7 @@ archive:
   existingCaSecret: ""
   # Instead of a bucket: a PersistentVolumeClaim that all pods can mount (ReadWriteMany).
   existingClaim: ""
-  # Restores the archive if all volumes are empty. The ring returns to the last snapshot, and
+  # Restores the archive if all volumes are empty. The ring returns to its last copy, and
   # docs/reference/backups.md explains the other risk.
   restoreIfEmpty: false
 

@@ -46,7 +46,8 @@ pub enum ArchiveCommand {
 /// Turns the warning about an archive that is no longer being written into a failure.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct AgeFlags {
-    /// For an archive: exit with 1 if it ends longer ago than this, such as 5m. A live cluster extends it every minute
+    /// For an archive: exit with 1 if it ends longer ago than this, such as 5m, or if its copy of the ring is overdue by more.
+    /// A live cluster extends it every minute
     #[arg(long, value_name = "DURATION")]
     pub max_age: Option<Span>,
 }

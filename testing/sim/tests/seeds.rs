@@ -81,6 +81,14 @@ fn a_restore_refuses_a_time_during_a_jump_of_the_clock() {
     assert_eq!(transcripts.filter(|transcript| transcript.contains("ClockJump")).take(4).count(), 4);
 }
 
+#[test]
+fn a_restore_to_a_time_uses_a_save_of_the_ring() {
+    let seeds = (0..200).filter(|seed| Configuration::draw(*seed).archive && Configuration::draw(*seed).ring);
+    let mut transcripts =
+        seeds.map(|seed| copies::run(seed, Configuration::draw(seed)).map_err(|it| (seed, it)).unwrap());
+    assert!(transcripts.any(|transcript| transcript.contains("a save matches")));
+}
+
 /// The second run has to share the processors, so it takes longer.
 #[test]
 #[ignore = "keeps all cores busy"]

@@ -25,7 +25,7 @@
   {{- fail "the archive needs archive.url or archive.existingClaim" }}
 {{- end }}
 {{- if not (or .Values.persistence.enabled $archive.restoreIfEmpty) }}
-  {{- fail "with persistence.enabled=false, a restart of all pods would lose the data; configure an archive, and set archive.restoreIfEmpty=true. Even then, the ring loses all writes since the last snapshot" }}
+  {{- fail "with persistence.enabled=false, a restart of all pods would lose the data; configure an archive, and set archive.restoreIfEmpty=true. Even then, the ring loses all writes since it was last saved" }}
 {{- end }}
 {{- if and .Values.stopped (not .Values.persistence.enabled) }}
   {{- fail "with persistence.enabled=false, stopped=true would delete the data" }}

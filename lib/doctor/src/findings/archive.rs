@@ -10,6 +10,8 @@ use crate::words::format_age;
 
 /// A healthy archive lags by its upload interval, and by a few seconds more after a failover.
 const MAX_EXTRA_LAG_MS: u64 = 9_000;
+/// A save of the ring can be this late after a failover, or while the leader deletes old objects.
+const MAX_RING_DELAY: Duration = Duration::from_secs(120);
 const ADVICE: &str = "Writes continue, but may be only on the nodes' disks. If uploads fail, check the store, \
     --archive and the AWS_* variables. See docs/reference/backups.md.";
 
@@ -48,7 +50,8 @@ impl Report<'_> {
                 );
             }
             self.check_plain_timelines(archive);
-            self.check_archive_lag(archive, evidence);
+            self.check_archive_lag(archive);
+            self.check_archived_ring(archive);
         }
     }
 
@@ -69,7 +72,7 @@ impl Report<'_> {
         self.add(Code::ARCHIVE_UNENCRYPTED.warning(what, advice));
     }
 
-    fn check_archive_lag(&mut self, archive: &ArchiveStatus, evidence: &Evidence) {
+    fn check_archive_lag(&mut self, archive: &ArchiveStatus) {
         let Some(lag_ms) = archive.lag_ms else { return };
         let location = &archive.location;
         let lag = format_age(Duration::from_millis(lag_ms.next_multiple_of(1_000)));
@@ -77,14 +80,31 @@ impl Report<'_> {
             0 => format!("the archive {location} has all writes to /kv"),
             _ => format!("the oldest write that is not yet in the archive {location} is {lag} old"),
         };
-        let ring = if evidence.has_ring() { ", with the ring," } else { "" };
         match archive.snapshot_age_ms.map(Duration::from_millis) {
-            Some(age) => what += &format!("; its last snapshot{ring} is {} old", format_age(age)),
+            Some(age) => what += &format!("; its last snapshot is {} old", format_age(age)),
             None => what += "; the leader knows of no complete snapshot",
         }
         if lag_ms > archive.upload_interval_ms.unwrap_or_default() + MAX_EXTRA_LAG_MS {
             self.add(Code::ARCHIVE_BEHIND.warning(what, if archive.error.is_some() { "" } else { ADVICE }));
         } else if archive.error.is_none() {
+            self.add(Code::ARCHIVE_CURRENT.note(what, ""));
+        }
+    }
+
+    fn check_archived_ring(&mut self, archive: &ArchiveStatus) {
+        let Some((overdue, interval_ms)) = archive.ring_overdue_by().zip(archive.ring_interval_ms) else { return };
+        let age = |ms| format_age(Duration::from_millis(ms));
+        let what = match archive.ring_age_ms {
+            Some(ms) => {
+                format!("the archive's copy of the ring is {} old, and is due every {}", age(ms), age(interval_ms))
+            }
+            None => "the archive has no complete copy of the ring".to_owned(),
+        };
+        if overdue > MAX_RING_DELAY || (!overdue.is_zero() && archive.error.is_some()) {
+            let advice = "A restore would lack the ring's later writes. A save needs a working store, and a quorum for \
+                every slot; see `muster status ring`.";
+            self.add(Code::ARCHIVE_BEHIND.warning(what, advice));
+        } else {
             self.add(Code::ARCHIVE_CURRENT.note(what, ""));
         }
     }

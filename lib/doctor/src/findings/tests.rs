@@ -671,6 +671,23 @@ fn an_archive_that_fails_is_not_current() {
 }
 
 #[test]
+fn an_overdue_copy_of_the_ring_is_a_warning() {
+    for (ring_age_ms, error, expected) in [
+        (Some(70_000), None, None),
+        (Some(70_000), Some("failed"), Some("the archive's copy of the ring is 70s old, and is due every 60s")),
+        (Some(600_000), None, Some("the archive's copy of the ring is 10m old, and is due every 60s")),
+        (None, None, Some("the archive has no complete copy of the ring")),
+    ] {
+        let mut evidence = well();
+        let (ring_interval_ms, error) = (Some(60_000), error.map(Into::into));
+        let archive = ArchiveStatus { lag_ms: Some(0), ring_age_ms, ring_interval_ms, error, ..Default::default() };
+        change(&mut evidence, 1, |status| status.archive = Some(archive));
+        let warning = diagnose(&evidence).into_iter().find(|finding| finding.code == Code::ARCHIVE_BEHIND);
+        assert_eq!(warning.map(|it| it.what).as_deref(), expected);
+    }
+}
+
+#[test]
 fn a_peer_that_declines_has_answered() {
     let mut evidence = well();
     let decline = |status: &mut Status| {

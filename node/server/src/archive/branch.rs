@@ -125,6 +125,7 @@ impl Branch {
         };
         other.manifest.written = 0;
         other.manifest.details.forget_writer();
+        other.manifest.forget_writers_ring();
         side
     }
 
@@ -230,9 +231,14 @@ impl Branch {
         Ok(ranges)
     }
 
-    /// Whether the store has the newest snapshot, and all of the log after it.
+    /// Whether the store has the newest snapshot, all of the log after it, and the newest copy of the ring.
     pub(crate) async fn has_newest_objects(&self) -> Result<bool, ArchiveError> {
         let Some(newest) = self.manifest.snapshots.last() else { return Ok(false) };
+        if let Some(save) = self.manifest.newest_ring_save()
+            && !self.timeline.has_all_chunks(&save).await?
+        {
+            return Ok(false);
+        }
         Ok(self.timeline.has_all_chunks(newest).await? && self.count_segments_after(newest).await?.is_some())
     }
 

@@ -206,6 +206,7 @@ impl Catalog {
         // A snapshot with later entries may have been taken while the clock was behind. The log knows their times.
         let snapshots = &mut chosen.manifest.snapshots;
         snapshots.truncate(snapshots.partition_point(|snapshot| snapshot.index <= last_early).max(1));
+        chosen.manifest.details.ring.saves.retain(|save| save.index <= last_early);
         Ok(chosen)
     }
 

@@ -94,6 +94,12 @@ pub enum ArchiveError {
         None => "The timeline has no earlier snapshot, so nothing up to this point can be restored from it".to_owned(),
     })]
     BrokenSnapshot { cause: Box<Self>, earlier: Option<RestorePoint> },
+    #[error("{0}. `muster restore` falls back to an earlier copy of the ring")]
+    BrokenRingSave(Box<Self>),
+    #[error("the archive's copy of the ring is overdue: {0}")]
+    StaleRing(String),
+    #[error("cannot read the ring: {0}")]
+    Ring(String),
     #[error("this node could not confirm that it is the leader")]
     NotLeader,
     /// The cause is on this machine or in the cluster, and not in the archive.

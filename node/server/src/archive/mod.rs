@@ -5,7 +5,7 @@
 //! 0001-CLUSTER-NONCE/                  a timeline: one unbroken run of a cluster's log
 //!     keys/SECRET                      the timeline's data key, wrapped with each of the cluster's secrets
 //!     manifests/EPOCH-SERIAL           the list of snapshots; the newest one counts, and serves as a heartbeat
-//!     snapshots/EPOCH-SERIAL/CHUNK     the state at one log index, and the ring
+//!     snapshots/EPOCH-SERIAL/CHUNK     the state at one log index and the ring, or only the ring (`ring.rs`)
 //!     log/SHARD/LAST-FIRST-EPOCH-...   a segment: the committed entries FIRST to LAST
 //! ```
 //!
@@ -26,6 +26,7 @@ mod error;
 mod objects;
 mod replay;
 mod retention;
+mod ring;
 mod s3;
 #[cfg(simulated)]
 pub mod simulated;
@@ -44,4 +45,5 @@ pub(crate) use objects::{
 };
 pub(crate) use replay::{Replay, ReplayOptions, Target};
 pub(crate) use retention::{DropPlan, Expiry, RetentionWindow};
+pub(crate) use ring::{RingCopy, RingDetails};
 pub(crate) use timeline::{Timeline, last_index_in_shard};

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::RingDetails;
+
 /// How often the leader writes a manifest, to show that the cluster is alive.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(if cfg!(simulated) { 2 } else { 60 });
 /// A cluster that has written nothing for this long has stopped, or cannot reach the archive.
@@ -68,6 +70,8 @@ pub(crate) struct ManifestDetails {
     /// The node that has taken each snapshot.
     pub(crate) snapshot_authors: BTreeMap<UploadId, Uuid>,
     pub(crate) divergences: Vec<Divergence>,
+    #[serde(deserialize_with = "crate::appended::or_default")]
+    pub(crate) ring: RingDetails,
 }
 
 /// The last entry of a timeline's log.
@@ -95,7 +99,7 @@ pub(crate) struct SnapshotInfo {
     /// The [`LogEnd::replay_cost`] when the snapshot began.
     pub(crate) replay_cost: u64,
     pub(crate) ring_keys: u64,
-    /// Whether some slots of the ring had no quorum.
+    /// Whether some slots of the ring had no quorum. See [`Manifest::ring_time`] for what the snapshot has instead.
     pub(crate) is_ring_stale: bool,
     /// The number of slots that had no owner at all.
     pub(crate) missing_slots: u64,
@@ -193,6 +197,9 @@ impl Manifest {
     pub(crate) fn remove_snapshots(&mut self, ids: &[UploadId]) {
         self.snapshots.retain(|snapshot| !ids.contains(&snapshot.id));
         self.details.snapshot_authors.retain(|id, _| !ids.contains(id));
+        // No restore uses a save that is older than all snapshots.
+        let first = self.snapshots.first().map(|snapshot| snapshot.id);
+        self.details.ring.saves.retain(|save| Some(save.id) > first);
     }
 }
 

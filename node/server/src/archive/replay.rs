@@ -61,8 +61,10 @@ type Observer<'a> = dyn FnMut(&Replay, &Write) -> Result<(), ArchiveError> + Sen
 #[derive(Debug)]
 pub(crate) struct Replay {
     pub(crate) state: State,
-    /// The snapshot's ring records, framed as in a backup.
+    /// The ring's records, framed as in a backup.
     pub(crate) ring: File,
+    /// The save that they come from, unless they are the snapshot's.
+    pub(crate) ring_save: Option<SnapshotInfo>,
     pub(crate) snapshot: SnapshotInfo,
     /// The last entry that was applied.
     pub(crate) index: u64,
@@ -90,26 +92,34 @@ impl Target {
 }
 
 impl Replay {
-    /// Downloads and installs the last of `snapshots`.
+    /// Downloads and installs the last of `snapshots`. If there is a `ring_save`, it replaces the snapshot's ring.
     pub(crate) async fn start(
         branch: &Branch,
         snapshots: &[SnapshotInfo],
+        ring_save: Option<SnapshotInfo>,
         options: &ReplayOptions,
     ) -> Result<Self, ArchiveError> {
         let (&snapshot, earlier) = snapshots.split_last().ok_or(ArchiveError::NoSnapshot(branch.timeline.id))?;
         let scratch = TempDir::with_prefix_in("muster-replay-", &options.dir)?;
         let storage = StorageOptions { cache_bytes: options.cache_bytes, ..StorageOptions::default() };
+        let bytes = snapshot.bytes.saturating_add(ring_save.map_or(0, |save| save.bytes));
         let mut this = Self {
             state: State::open(&scratch.path().join("state"), &storage)?,
             ring: tempfile::tempfile_in(&scratch)?,
+            ring_save,
             snapshot,
             index: snapshot.index,
             checksum: None,
             time: snapshot.point.time,
             highest_time: snapshot.point.time,
-            progress: options.shows_progress.then(|| Progress::for_bytes("downloading", Some(snapshot.bytes))),
+            progress: options.shows_progress.then(|| Progress::for_bytes("downloading", Some(bytes))),
             scratch,
         };
+        // The save comes first, because a running cluster soon deletes it.
+        match this.download_ring_save(branch).await {
+            Err(error) if error.is_corruption() => return Err(ArchiveError::BrokenRingSave(error.into())),
+            result => result?,
+        }
         match this.install_snapshot(branch).await {
             Err(error) if error.is_corruption() => {
                 Err(ArchiveError::BrokenSnapshot { cause: error.into(), earlier: earlier.last().map(|it| it.point) })
@@ -155,6 +165,18 @@ impl Replay {
         RestorePoint { revision: self.state.subscribe_progress().borrow().revision, time: self.time }
     }
 
+    async fn download_ring_save(&mut self, branch: &Branch) -> Result<(), ArchiveError> {
+        let Some(save) = self.ring_save else { return Ok(()) };
+        for number in 0..save.chunks {
+            let Chunk::Ring(records) = branch.timeline.read_chunk(save.id, number).await? else {
+                return Err(ArchiveError::Corrupt(format!("the ring's save {}", save.id)));
+            };
+            self.show_progress(records.len());
+            self.ring.write_all(&records)?;
+        }
+        Ok(())
+    }
+
     async fn install_snapshot(&mut self, branch: &Branch) -> Result<(), ArchiveError> {
         let SnapshotInfo { id, chunks, .. } = self.snapshot;
         let chunks = stream::iter(0..chunks).map(|number| branch.timeline.read_chunk(id, number));
@@ -164,6 +186,7 @@ impl Replay {
             self.show_progress(chunk.size());
             match chunk {
                 Chunk::State(frames) => frames.iter().try_for_each(|frame| writer.write_frame(frame))?,
+                Chunk::Ring(_) if self.ring_save.is_some() => {}
                 Chunk::Ring(records) => self.ring.write_all(&records)?,
             }
         }

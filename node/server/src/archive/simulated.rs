@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
+use muster_api::backup::{RingRecord, read_frame};
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
 use muster_common::archive::PointFlags;
@@ -65,11 +66,23 @@ pub async fn replay_digest(
     branch.manifest.snapshots.drain(..expired.unwrap_or(0));
     let snapshots = if from_oldest { &branch.manifest.snapshots[..1] } else { branch.snapshots_before(target) };
     let options = ReplayOptions { dir, cache_bytes: 1 << 20, shows_progress: false };
-    let mut replay = Replay::start(&branch, snapshots, &options).await?;
+    let save = branch.manifest.ring_saves_before(target, snapshots).pop();
+    let mut replay = Replay::start(&branch, snapshots, save, &options).await?;
     // An observer makes the replay apply the writes one by one, as it does for a restore to a revision.
     let mut observer = |_: &Replay, _: &muster_store::model::Write| Ok(());
     replay.run_to(&branch, target, if from_oldest { None } else { Some(&mut observer) }).await?;
     Ok(replay.state.current_digest()?)
+}
+
+/// The keys of a restored cluster.
+#[derive(Debug, Clone, Default)]
+pub struct RestoredKeys {
+    /// The keys of `/kv`.
+    pub kv: BTreeSet<String>,
+    /// The keys of the ring.
+    pub ring: BTreeSet<String>,
+    /// Whether the ring comes from a save, and not from the snapshot.
+    pub has_used_save: bool,
 }
 
 /// Returns the keys that a restore returns, at the start of the second `time` or else at the end.
@@ -78,17 +91,24 @@ pub async fn restore_keys(
     keys: Keyring,
     timeline: Option<String>,
     time: Option<u64>,
-) -> Result<BTreeSet<String>, ArchiveError> {
+) -> Result<RestoredKeys, ArchiveError> {
     let catalog = Catalog::read(&Bucket::new(ArchiveLocation::Directory(dir.clone())), &keys).await?;
     let target = time.map_or(Target::LATEST, Target::Time);
     let branch = catalog.choose_and_check_time(target, &PointFlags { timeline, ..PointFlags::default() }).await?;
     let options = ReplayOptions { dir, cache_bytes: 1 << 20, shows_progress: false };
-    let mut replay = Replay::start(&branch, branch.snapshots_before(target), &options).await?;
+    let snapshots = branch.snapshots_before(target);
+    let save = branch.manifest.ring_saves_before(target, snapshots).pop();
+    let mut replay = Replay::start(&branch, snapshots, save, &options).await?;
     replay.run_to(&branch, target, None).await?;
-    let mut found = BTreeSet::new();
+    let mut found = RestoredKeys { has_used_save: save.is_some(), ..RestoredKeys::default() };
+    while let Some(record) =
+        postcard::from_bytes::<Option<RingRecord>>(&read_frame(&mut replay.ring)?).map_err(ArchiveError::local)?
+    {
+        found.ring.insert(String::from_utf8_lossy(&record.key).into_owned());
+    }
     replay.state.reader()?.export_backup_items(|item| {
         if let Item::Key(key, Some(_)) = item {
-            found.insert(String::from_utf8_lossy(&key).into_owned());
+            found.kv.insert(String::from_utf8_lossy(&key).into_owned());
         }
         ControlFlow::Continue(())
     })?;

@@ -217,10 +217,11 @@ impl Timeline {
         }
     }
 
-    /// Deletes what `manifest` no longer needs: earlier manifests, dropped and unfinished snapshots, and the log before
-    /// its first snapshot. No snapshot of the same epoch may be in progress.
+    /// Deletes what `manifest` no longer needs: earlier manifests, dropped and unfinished snapshots and saves, and the log
+    /// before its first snapshot. No snapshot or save of the same epoch may be in progress.
     pub(crate) async fn delete_unused_objects(&self, manifest: &Manifest) -> Result<(), ArchiveError> {
-        self.delete_snapshots(|id| id < manifest.id && manifest.snapshots.iter().all(|it| it.id != id)).await?;
+        let is_listed = |id| manifest.snapshots.iter().chain(&manifest.details.ring.saves).any(|it| it.id == id);
+        self.delete_snapshots(|id| id < manifest.id && !is_listed(id)).await?;
         let start = manifest.snapshots.first().map_or(0, |snapshot| snapshot.index);
         self.delete_from_shards(..=start / SHARD_ENTRIES, |segment| segment.last < start).await?;
         // Keep the newest manifest, and one spare.
@@ -228,10 +229,16 @@ impl Timeline {
         self.delete_manifests(|id| id < spare.min(manifest.id)).await
     }
 
-    pub(crate) async fn delete_snapshots(&self, is_obsolete: impl Fn(UploadId) -> bool) -> Result<(), ArchiveError> {
+    /// Deletes a snapshot or a save. In a file system, its empty directory would slow down all later listings.
+    pub(crate) async fn delete_snapshot(&self, id: UploadId) -> Result<(), ArchiveError> {
+        self.bucket.delete(&self.snapshot_path(id), |_| true).await?;
+        self.bucket.remove_directory(&self.snapshot_path(id)).await
+    }
+
+    pub(super) async fn delete_snapshots(&self, is_obsolete: impl Fn(UploadId) -> bool) -> Result<(), ArchiveError> {
         for id in self.bucket.list_directories(&self.path("snapshots"), UploadId::parse).await? {
             if is_obsolete(id) {
-                self.bucket.delete(&self.snapshot_path(id), |_| true).await?;
+                self.delete_snapshot(id).await?;
             }
         }
         Ok(())

@@ -12,7 +12,7 @@ use muster_api::quantity::Span;
 pub(crate) struct ArchiveFlags {
     /// Back up continuously to s3://BUCKET/PATH, or to a directory that all nodes share.
     ///
-    /// The ring is only in snapshots. The credentials, the region and the endpoint come from the usual AWS_* variables. None by default. See
+    /// The credentials, the region and the endpoint come from the usual AWS_* variables. None by default. See
     /// docs/operations/backup.md.
     #[arg(long = "archive", id = "archive", env = "MUSTER_ARCHIVE", value_name = "URL")]
     pub(crate) location: Option<ArchiveLocation>,
@@ -26,12 +26,19 @@ pub(crate) struct ArchiveFlags {
 
     /// Longest time between two snapshots in the archive.
     ///
-    /// Only snapshots contain the ring, so a restore can lose this much of its writes. 1d by default, because each
-    /// snapshot uploads all data.
+    /// 1d by default, because each snapshot uploads all data.
     #[arg(long = "archive-snapshot-interval", id = "archive_snapshot_interval",
           env = "MUSTER_ARCHIVE_SNAPSHOT_INTERVAL", value_name = "DURATION", default_value = "1d",
           value_parser = parse_period)]
     pub(crate) snapshot_interval: Span,
+
+    /// Time between two saves of the ring while it changes.
+    ///
+    /// A restore can lose this much of the ring's writes. Each save uploads the whole ring, so by default it is 1m for a
+    /// small ring, and grows to keep the saves at about 1% of the time and 10 GB a day. Each snapshot has the ring too.
+    #[arg(long = "archive-ring-interval", id = "archive_ring_interval", env = "MUSTER_ARCHIVE_RING_INTERVAL",
+          value_name = "DURATION", value_parser = parse_period)]
+    pub(crate) ring_interval: Option<Span>,
 
     /// Time between two uploads of new writes, from 1s to 30s.
     ///

@@ -508,6 +508,7 @@ mod tests {
             (&["--archive", "https://host/bucket"], "s3://BUCKET/PATH"),
             (&["--archive", "s3://host:9000/bucket"], "AWS_ENDPOINT_URL"),
             (&["--archive-retention", "0d"], "at least 1s"),
+            (&["--archive-ring-interval", "0s"], "at least 1s"),
             (&["--archive-upload-interval", "1m"], "from 1s to 30s"),
             (&["--archive", "muster-data/archive"], "lost together"),
             (&["--restore-if-empty"], "needs --archive"),

@@ -17,8 +17,8 @@ use uuid::Uuid;
 
 use super::restore::{RestoreError, create_temp_dir, open_archive};
 use crate::archive::{
-    ArchiveError, Branch, Bucket, Catalog, DropPlan, REQUIRED_SILENCE, Replay, ReplayOptions, RestorePoint, Target,
-    Timeline,
+    ArchiveError, Branch, Bucket, Catalog, DropPlan, Manifest, REQUIRED_SILENCE, Replay, ReplayOptions, RestorePoint,
+    Target, Timeline,
 };
 use crate::flags::{Flags, StoreFlags};
 
@@ -80,7 +80,7 @@ pub fn run_archive_command(
     }
 }
 
-/// Warns if none of `branches` is still being written, or fails if all are older than `--max-age`.
+/// Warns if none of `branches` is still being written, or if its ring is overdue. Fails if that exceeds `--max-age`.
 pub(super) fn check_age(branches: &[Branch], AgeFlags { max_age }: AgeFlags) -> Result<(), ArchiveError> {
     let now = world::wall_clock().as_secs();
     // An end in the future proves nothing.
@@ -89,12 +89,36 @@ pub(super) fn check_age(branches: &[Branch], AgeFlags { max_age }: AgeFlags) -> 
     let age = age_of(newest);
     let when = if newest.end().time > now { "in the future" } else { "ago" };
     let stale = ArchiveError::Stale(format!("it ends at {}, {} {when}", newest.end(), format_age(age)));
+    let (delay, problem) = match find_overdue_ring(&newest.manifest) {
+        Some(overdue) if age <= max_age.map_or(REQUIRED_SILENCE, |limit| limit.0) => {
+            (overdue, ArchiveError::StaleRing(describe_ring(&newest.manifest)))
+        }
+        Some(_) | None => (age, stale),
+    };
     match max_age {
-        Some(limit) if age > limit.0 => return Err(stale),
-        None if age > REQUIRED_SILENCE => log::warn!("{stale}"),
+        Some(limit) if delay > limit.0 => return Err(problem),
+        None if delay > REQUIRED_SILENCE => log::warn!("{problem}"),
         Some(_) | None => {}
     }
     Ok(())
+}
+
+/// Returns how long ago the ring's newest copy should have been replaced, if the manifest has an interval.
+fn find_overdue_ring(manifest: &Manifest) -> Option<Duration> {
+    let interval = manifest.details.ring.interval.filter(|_| !manifest.snapshots.is_empty())?;
+    let age = manifest.ring_copies().pop().map_or(Duration::MAX, |copy| world::wall_clock().abs_diff(copy.time));
+    age.checked_sub(interval)
+}
+
+fn describe_ring(manifest: &Manifest) -> String {
+    let Some(copy) = manifest.ring_copies().pop() else { return "NO COMPLETE COPY".to_owned() };
+    let renewal = manifest.details.ring.interval.map(|it| format!("; it should be renewed every {}", format_age(it)));
+    format!("as of {}{}", describe_time(copy.time), renewal.unwrap_or_default())
+}
+
+/// Formats a time since 1970 together with its age.
+pub(super) fn describe_time(time: Duration) -> String {
+    format!("{}, {} ago", Time::At(time.as_secs()), format_age(world::wall_clock().saturating_sub(time)))
 }
 
 async fn print_status(
@@ -123,6 +147,8 @@ async fn print_status(
             json["end"] = json!(branch.end());
             json["snapshots"] = manifest.snapshots.iter().map(|snapshot| json!(snapshot.point)).collect();
             json["suspect_snapshots"] = suspect.map(|snapshot| json!(snapshot.point)).collect();
+            json["ring_time"] = json!(manifest.ring_copies().pop().map(|copy| copy.time.as_secs()));
+            json["ring_interval_ms"] = json!(manifest.details.ring.interval.map(|it| it.as_millis() as u64));
             json["forked_from"] = json!(catalog.forked_from(branch));
             json["writer"] = json!(manifest.details.writer);
             let text = format!("timeline {name} ({id})\n  {}", describe_branch(catalog, branch, &ranges).join("\n  "));
@@ -159,12 +185,13 @@ fn describe_branch(catalog: &Catalog, branch: &Branch, ranges: &[[RestorePoint; 
     }
     lines.push(match manifest.snapshots.last() {
         Some(newest) => {
-            let count = manifest.snapshots.len();
-            let what = if newest.ring_keys > 0 { "has the ring as of" } else { "was taken at" };
-            format!("snapshots   {count}; the newest {what} {}", Time::At(newest.point.time))
+            format!("snapshots   {}; the newest was taken at {}", manifest.snapshots.len(), Time::At(newest.point.time))
         }
         None => "snapshots   none is complete".to_owned(),
     });
+    if manifest.details.ring.interval.is_some() || manifest.snapshots.iter().any(|it| it.ring_keys > 0) {
+        lines.push(format!("ring        {}", describe_ring(manifest)));
+    }
     for snapshot in manifest.snapshots.iter().filter(|it| manifest.is_suspect(it)) {
         lines.push(format!("SUSPECT     the snapshot at {}: its node was later proven wrong", snapshot.point));
     }
@@ -282,7 +309,7 @@ impl ChangePrinter {
         let mut start = branch.snapshots_before(Target::Time(self.since)).len().saturating_sub(1);
         let mut result = Ok(());
         while start < snapshots.len() {
-            let mut replay = Replay::start(branch, &snapshots[..=start], options).await?;
+            let mut replay = Replay::start(branch, &snapshots[..=start], None, options).await?;
             let cluster = branch.timeline.id.cluster;
             if let Some((previous, reached)) = self.reached {
                 let gap = format!("between {reached} and {}", replay.point());

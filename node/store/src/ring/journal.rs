@@ -113,9 +113,6 @@ impl StoreShared {
         let entries = records.iter().map(|merged| merged.entry.clone()).collect();
         self.log.append(entries, Box::new(move |result| drop(done.send(result)))).map_err(to_io_error)?;
         synced.await.map_err(|_| ring_store_closed_error())?.map_err(to_io_error)?;
-        if let Some(last) = records.last() {
-            self.durable_entries.store(last.entry.position.index + 1, Ordering::Relaxed);
-        }
         let engine = self.generation.engine()?;
         engine.add_garbage(*garbage);
         let has_large_row = records
@@ -128,6 +125,10 @@ impl StoreShared {
             self.commit_to_engine(records)?;
         } else {
             run_blocking_in_place(|| self.commit_to_engine(records))?;
+        }
+        // Count the entries only now, so that a scan that begins later sees all that were counted.
+        if let Some(last) = records.last() {
+            self.durable_entries.store(last.entry.position.index + 1, Ordering::Release);
         }
         let mut waiting = self.waiting.lock();
         for EncodedMerge { entry, key, .. } in records {

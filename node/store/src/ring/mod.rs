@@ -265,7 +265,7 @@ impl RingStore {
 
     /// Returns how much of the log survives a power failure, or `None` if nothing was written since the store was opened.
     pub fn durable_progress(&self) -> Option<RingProgress> {
-        let entries = self.shared.durable_entries.load(Ordering::Relaxed);
+        let entries = self.shared.durable_entries.load(Ordering::Acquire);
         (entries > 0).then_some(RingProgress { member: self.number, entries })
     }
 

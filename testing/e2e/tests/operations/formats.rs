@@ -198,7 +198,7 @@ async fn write_fixture(to: &Path) {
     process.args_mut().splice(..0, prefix.map(str::to_owned));
     cluster.nodes[0].start().await;
     write_ring(&cluster).await;
-    // The archive has the ring only in its snapshots. The later commands are in its log.
+    // The archive gets the ring from this snapshot. The later commands are in its log.
     muster(&["-e", &cluster.endpoint(0), "archive", "snapshot"]).await.exits(0);
     post(&cluster, "/cluster/revision", json!({"revision": START})).await;
     raise_version(&cluster).await;

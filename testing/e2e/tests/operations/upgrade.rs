@@ -331,6 +331,8 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     let mut cluster =
         old_cluster_with(&["--hold-version", "--archive", archive, "--archive-snapshot-interval", "5s"]).await;
     let run = async |cluster: &Cluster, args: &[&str]| muster(&[&["-e", &cluster.endpoint(0)], args].concat()).await;
+    // The previous release does not know the flag. New leaders then save the ring while both releases own slots.
+    cluster.nodes.iter_mut().for_each(|node| node.process.set_env("MUSTER_ARCHIVE_RING_INTERVAL", "1s"));
     let mut histories = roll(&mut cluster, true, "up").await;
     serves(&cluster, "held").await;
     let written = cluster.http.put(cluster.nodes[0].url("/kv/brief?ttl=1s"), "").ok().await.revision();

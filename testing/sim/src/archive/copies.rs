@@ -4,7 +4,8 @@
 //!
 //! - Once a cluster has reported a healthy archive for two heartbeats, a plain restore returns all that it has reported as
 //!   archived. Only a copy that it cannot have noticed yet excuses anything else.
-//! - A restore to a time returns the keys of that time, or refuses.
+//! - A restore to a time returns the keys of that time, or refuses. It has no later key of the ring, and all earlier ones
+//!   if it uses a save of the ring.
 //! - A drill never writes to the archive, and every fork leaves the writes of both sides restorable.
 //! - Following the leader's advice ends a fork, and keeps all of production's writes and none of a copy's.
 #![allow(clippy::needless_range_loop, reason = "the module was written before clippy covered it")]
@@ -14,7 +15,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use muster_cluster::keyring::Keyring;
-use muster_server::archive::{ArchiveError, simulated};
+use muster_ring_core::quorum::Consistency;
+use muster_server::archive::ArchiveError;
+use muster_server::archive::simulated::{self, RestoredKeys};
 use muster_server::flags::Restore;
 use muster_sim_runtime::{Millis, disk, now};
 use muster_test_support::history::operation::{Call, Condition};
@@ -22,7 +25,7 @@ use muster_test_support::history::operation::{Call, Condition};
 use super::{HEARTBEAT, resolve_fork};
 use crate::cluster::Cluster;
 use crate::configuration::Configuration;
-use crate::scene::{ask, run_for, spawn, until};
+use crate::scene::{ask, run_for, spawn, spawn_on, until};
 
 const HOUR: i64 = 3_600_000;
 const POLL_INTERVAL: Millis = 100;
@@ -46,6 +49,7 @@ enum Scene {
 struct Side {
     machines: Range<usize>,
     written: Keys,
+    written_to_ring: Keys,
     /// The keys that were written when the leader last reported no lag.
     archived: Keys,
     healthy_since: Option<Millis>,
@@ -58,8 +62,9 @@ struct Scenario {
     sides: Vec<Side>,
     /// When a copy last ran that production may not have noticed.
     last_clone: Option<Millis>,
-    /// Seconds by the right clock, with the keys of production at their start.
-    marks: Vec<(u64, Keys)>,
+    /// Seconds by the right clock, with production's keys of `/kv` and of the ring at their start.
+    marks: Vec<(u64, Keys, Keys)>,
+    has_ring: bool,
     has_clock_jumped: bool,
     transcript: Vec<String>,
 }
@@ -146,6 +151,7 @@ fn run_script(
         sides,
         last_clone: None,
         marks: Vec::new(),
+        has_ring: configuration.ring,
         has_clock_jumped: false,
         transcript: Vec::new(),
     };
@@ -209,6 +215,7 @@ impl Scenario {
         self.last_clone = Some(now());
         self.start(1);
         self.write(1);
+        self.write_to_ring(1);
         self.work(1..3 * HEARTBEAT)?;
         let copy = self.stop_copy();
         self.last_clone = Some(now());
@@ -218,7 +225,7 @@ impl Scenario {
         let branches = self.wait(simulated::list_branches(self.keys.clone()))?.map_err(|error| error.to_string())?;
         let mut restorable = Vec::new();
         for (name, _) in &branches {
-            restorable.extend(self.restore(Some(name), None)?);
+            restorable.extend(self.restore(Some(name), None)?.map(|keys| keys.kv));
         }
         for side in [&self.sides[0], &copy] {
             if !restorable.iter().any(|keys| keys.is_superset(&side.archived)) {
@@ -228,8 +235,9 @@ impl Scenario {
         let had_fork = resolve_fork(&mut self.cluster, &self.keys, |cluster| leader_among(cluster, 0..size))?;
         self.transcript.push(format!("{} branches{}", branches.len(), if had_fork { ", forked" } else { "" }));
         self.last_clone = None;
+        self.wait_until_ring_is_archived();
         match self.restore(None, None)? {
-            Ok(keys) if keys == self.sides[0].written => Ok(()),
+            Ok(keys) if keys.kv == self.sides[0].written && keys.ring == self.sides[0].written_to_ring => Ok(()),
             other => {
                 Err(format!("after the advice, a restore returns {other:?} instead of {:?}", self.sides[0].written))
             }
@@ -303,7 +311,7 @@ impl Scenario {
         };
         let is_excused = self.last_clone.is_some_and(|since| now() - since < 2 * HEARTBEAT);
         match self.restore(None, None)? {
-            Ok(keys) if keys.is_superset(&promised) => Ok(()),
+            Ok(keys) if keys.kv.is_superset(&promised) => Ok(()),
             _ if is_excused => Ok(()),
             other => Err(format!("a healthy cluster has archived {promised:?}, but a restore returns {other:?}")),
         }
@@ -311,18 +319,32 @@ impl Scenario {
 
     /// Notes the keys at the start of a second in which nothing is written.
     fn mark_time(&mut self) {
+        self.write_to_ring(0);
+        self.wait_until_ring_is_archived();
         run_for(&mut self.cluster, 1_100);
         let time = self.cluster.sim.clock(0) + Duration::from_millis(now());
-        self.marks.push((time.as_secs(), self.sides[0].written.clone()));
+        self.marks.push((time.as_secs(), self.sides[0].written.clone(), self.sides[0].written_to_ring.clone()));
         self.write(0);
+        if self.has_ring {
+            // A snapshot from just before that second may still be about to scan the ring.
+            run_for(&mut self.cluster, 500);
+            self.write_to_ring(0);
+            self.wait_until_ring_is_archived();
+        }
         self.wait_until_archived();
     }
 
     fn check_marks(&mut self) -> Result<(), String> {
-        let newest = self.marks.last().map_or(0, |(time, _)| *time);
-        for (time, expected) in self.marks.clone() {
+        let newest = self.marks.last().map_or(0, |(time, ..)| *time);
+        for (time, expected, in_ring) in self.marks.clone() {
             match self.restore(None, Some(time))? {
-                Ok(keys) if keys == expected => self.transcript.push("a time matches".to_owned()),
+                Ok(keys) if !keys.ring.is_subset(&in_ring) || (keys.has_used_save && keys.ring != in_ring) => {
+                    return Err(format!("the ring had {in_ring:?} in second {time}, but a restore returns {keys:?}"));
+                }
+                Ok(keys) if keys.kv == expected && keys.has_used_save => {
+                    self.transcript.push("a save matches".to_owned())
+                }
+                Ok(keys) if keys.kv == expected => self.transcript.push("a time matches".to_owned()),
                 // The newest mark is certainly within the retention, and only a jump of the clock excuses a refusal.
                 Err(ArchiveError::NotCovered(..) | ArchiveError::Ambiguous(_)) if time != newest => {}
                 // The cluster's clock follows the correction of a jump only after the nodes have compared their clocks.
@@ -367,6 +389,35 @@ impl Scenario {
         self.sides[side].written.insert(key);
     }
 
+    fn write_to_ring(&mut self, side: usize) {
+        let key = format!("{side}/{}", now());
+        while self.has_ring && !self.sides[side].written_to_ring.contains(&key) {
+            let machines = self.sides[side].machines.clone();
+            let leader = until(&mut self.cluster, "a leader", |cluster| leader_among(cluster, machines.clone()));
+            let ring = self.cluster.inspect_parts(leader, |parts| parts.simulated_ring()).expect("the leader runs");
+            let own_key = key.clone();
+            let put = async move {
+                let write = Some((None, Some("value".into())));
+                ring.request(&own_key, write, Consistency::All, Duration::from_secs(2)).await.is_ok()
+            };
+            if spawn_on(&self.cluster, leader, put).wait(&mut self.cluster) {
+                self.sides[side].written_to_ring.insert(key.clone());
+            }
+        }
+    }
+
+    /// Waits until production's leader reports a copy of the ring that is newer than this call.
+    fn wait_until_ring_is_archived(&mut self) {
+        if self.sides[0].written_to_ring.is_empty() {
+            return;
+        }
+        let (machines, since) = (self.sides[0].machines.clone(), now());
+        until(&mut self.cluster, "a current copy of the ring", |cluster| {
+            let status = cluster.inspect_parts(leader_among(cluster, machines.clone())?, |parts| parts.status())?;
+            status.archive?.ring_age_ms.filter(|age| *age < now() - since)
+        });
+    }
+
     fn wait_until_archived(&mut self) {
         let machines = self.sides[0].machines.clone();
         until(&mut self.cluster, "a complete archive", |cluster| {
@@ -376,7 +427,11 @@ impl Scenario {
         self.observe(0);
     }
 
-    fn restore(&mut self, timeline: Option<&String>, time: Option<u64>) -> Result<Result<Keys, ArchiveError>, String> {
+    fn restore(
+        &mut self,
+        timeline: Option<&String>,
+        time: Option<u64>,
+    ) -> Result<Result<RestoredKeys, ArchiveError>, String> {
         let dir = self.cluster.directory().to_owned();
         self.wait(simulated::restore_keys(dir, self.keys.clone(), timeline.cloned(), time))
     }

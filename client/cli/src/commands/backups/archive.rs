@@ -39,7 +39,7 @@ enum Command {
     Offline(ArchiveCommand),
     /// Take a snapshot of the running cluster now, and wait until it is in the archive
     ///
-    /// Only snapshots contain the ring, so run this before a planned shutdown. It waits for up to an hour, or for
+    /// The ring is not archived continuously, so run this before a planned shutdown. It waits for up to an hour, or for
     /// --timeout.
     Snapshot,
     /// Let a restored cluster write to the archive of the cluster that it replaces
@@ -100,6 +100,12 @@ async fn print_leaders_summary(connect: &ConnectOptions, age: AgeFlags, format: 
             "snapshot age  {}",
             format_age(status.snapshot_age_ms.map(Duration::from_millis))
         ))?;
+        if status.ring_interval_ms.is_some() {
+            output::print_line(&format!(
+                "ring age      {}",
+                format_age(status.ring_age_ms.map(Duration::from_millis))
+            ))?;
+        }
         let url = output::shell_quote(&status.location);
         output::print_to_stderr(&format!("To list what can be restored, run `muster archive status {url}`."));
     }
@@ -110,6 +116,9 @@ async fn print_leaders_summary(connect: &ConnectOptions, age: AgeFlags, format: 
         None if is_too_old => {
             let lag = lag.map_or("an unknown time".to_owned(), output::format_age);
             Err(failed(&format!("has an archive that is behind by {lag}, which --max-age does not allow")))
+        }
+        None if age.max_age.is_some_and(|limit| status.ring_overdue_by() > Some(limit.0)) => {
+            Err(failed("has an archive whose copy of the ring is overdue by more than --max-age allows"))
         }
         None => Ok(()),
     }
@@ -137,7 +146,7 @@ async fn take_snapshot(connect: &ConnectOptions, format: Format) -> Result<(), F
         return Err(Failure::new(Status::ConditionNotMet, "the snapshot is not complete yet; the leader keeps trying"));
     };
     if status.is_ring_incomplete {
-        let message = "the snapshot may lack keys of the ring, because some slots have no quorum; run `muster doctor`";
+        let message = "the snapshot has /kv, but may lack writes to the ring, because some slots have no quorum; run `muster doctor`";
         return Err(Failure::new(Status::ConditionNotMet, message));
     }
     Ok(match format {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | a missing key or manifest | writes it again |
 //! | a missing chunk or segment | takes a new snapshot |
+//! | a missing save of the ring | saves the ring again |
 //! | another writer in its timeline, or no timeline | begins a new timeline |
 //! | a newer timeline | records that it has outlived that timeline, and takes one snapshot |
 //! | any other reason why a restore would refuse | reports it |
@@ -105,6 +106,8 @@ impl Uploader<'_> {
     }
 
     pub(super) async fn write_heartbeat(&self) -> Result<(), ArchiveError> {
+        self.check_ring_save().await?;
+        self.check_ring_is_unchanged().await;
         let scope = self.find_changes().await?;
         let mut audit = match scope {
             Some(scope) => self.inspect_archive(scope).await?,

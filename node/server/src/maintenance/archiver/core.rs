@@ -18,7 +18,7 @@ use muster_store::model::ClusterVersion;
 use muster_store::model::archive::{Succession, TimelineId};
 use tokio::time::Instant;
 
-use crate::archive::{ArchiveError, HEARTBEAT_INTERVAL, LogEnd, REQUIRED_SILENCE, SnapshotInfo, UploadId};
+use crate::archive::{ArchiveError, HEARTBEAT_INTERVAL, LogEnd, REQUIRED_SILENCE, RingCopy, SnapshotInfo, UploadId};
 use crate::flags::ArchiveFlags;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -66,6 +66,7 @@ pub(super) enum Job {
     Heartbeat,
     Secrets,
     Retention,
+    Ring,
     RecordOutage,
     CheckAccess,
 }
@@ -88,10 +89,18 @@ pub(super) struct Facts {
     /// Whether the leader has recorded that the archive is behind.
     pub(super) has_outage: bool,
     pub(super) has_ring: bool,
-    /// Whether the newest snapshot lacks parts of the ring that are available now.
-    pub(super) has_ring_recovered: bool,
     /// A snapshot must be newer than this log index, because of a request or a diverged replica.
     pub(super) snapshot_wanted_after: Option<u64>,
+}
+
+/// What a stored manifest says about the ring.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct StoredRing {
+    pub(super) newest: Option<RingCopy>,
+    /// The time between two saves.
+    pub(super) interval: Duration,
+    /// See [`RingDetails::interval`](crate::archive::RingDetails::interval).
+    pub(super) max_age: Option<Duration>,
 }
 
 /// What a job has learned about the archive, or has done to it.
@@ -107,7 +116,7 @@ pub(super) enum Finding {
     /// The archive has the log up to the entry `index`, which was the newest entry at the wall-clock time `time`.
     StoredLog { index: u64, time: Duration },
     /// The store has acknowledged a manifest, whose last snapshot is `newest`.
-    StoredManifest { newest: Option<SnapshotInfo> },
+    StoredManifest { newest: Option<SnapshotInfo>, ring: StoredRing },
     /// All chunks of a new snapshot are stored.
     StoredChunks(SnapshotInfo),
     /// A stored manifest lists the new snapshot.
@@ -132,6 +141,9 @@ pub(super) struct Core {
     usable_snapshot: Option<SnapshotInfo>,
     /// The newest snapshot that a stored manifest lists.
     stored_snapshot: Option<SnapshotInfo>,
+    stored_ring: StoredRing,
+    /// When the last job began that has saved the ring, or has found it unchanged.
+    last_ring_check: Option<Instant>,
     /// Whether the archive has lost data, for which only a new snapshot makes up.
     has_lost_data: bool,
     /// When this leader first read the timelines of the cluster that it has replaced.
@@ -219,7 +231,7 @@ impl Core {
             (Job::TakeOver, None) => HEARTBEAT_INTERVAL / 4,
             (Job::Announce, None) if self.state == State::Announcing => {
                 self.state = State::Uploading;
-                return self.schedule(&[Job::Log, Job::Snapshot, Job::Heartbeat, Job::Secrets], now);
+                return self.schedule(&[Job::Log, Job::Snapshot, Job::Heartbeat, Job::Secrets, Job::Ring], now);
             }
             (Job::Announce | Job::Secrets, None) => return,
             (Job::Log, None) => POLL_INTERVAL,
@@ -235,6 +247,12 @@ impl Core {
             (Job::Snapshot, Some(ArchiveError::Unavailable(_))) => MAX_RETRY_DELAY / 2,
             // A snapshot that keeps failing near its end must not keep the node busy.
             (Job::Snapshot, Some(_)) => MAX_RETRY_DELAY / 2 + (now - began) * 4,
+            (Job::Ring, None) => {
+                self.last_ring_check = Some(began);
+                POLL_INTERVAL
+            }
+            // A slot may stay unavailable for days, and a scan that keeps failing must not keep the nodes busy.
+            (Job::Ring, Some(_)) => backoff.min(HEARTBEAT_INTERVAL).max((now - began) * 4),
             (Job::Retention, _) => {
                 let delay = self.retention_retry_delay.map_or(MAX_RETRY_DELAY, |delay| delay * 2);
                 self.retention_retry_delay = error.map(|_| delay.min(MAX_RETENTION_RETRY_DELAY));
@@ -271,7 +289,7 @@ impl Core {
             // Without a snapshot and all segments after it, the log restores nothing.
             Finding::StoredLog { .. } if self.stored_snapshot.is_none() || self.has_lost_data => {}
             Finding::StoredLog { index, time } => self.archived = Some((index, time)),
-            Finding::StoredManifest { newest } => self.stored_snapshot = newest,
+            Finding::StoredManifest { newest, ring } => (self.stored_snapshot, self.stored_ring) = (newest, ring),
             Finding::StoredChunks(snapshot) => self.usable_snapshot = Some(snapshot),
             Finding::PublishedSnapshot => self.has_lost_data = false,
             Finding::OutdatedSnapshot(id) => self.usable_snapshot = self.usable_snapshot.filter(|it| it.id != id),
@@ -305,6 +323,10 @@ impl Core {
 
     pub(super) fn stored_snapshot(&self) -> Option<SnapshotInfo> {
         self.stored_snapshot
+    }
+
+    pub(super) fn stored_ring(&self) -> StoredRing {
+        self.stored_ring
     }
 
     pub(super) fn has_access_despite_outage(&self) -> bool {
@@ -346,7 +368,10 @@ impl Core {
     pub(super) fn is_snapshot_due(&self, flags: &ArchiveFlags) -> bool {
         let (Some(newest), facts) = (self.usable_snapshot, &self.facts) else { return true };
         let age = facts.wall_clock.abs_diff(Duration::from_secs(newest.point.time));
-        // The leader does not see the writes to the ring.
+        // A save shows that the ring has a quorum again. Restores to a later point need a snapshot that has it.
+        let has_ring_recovered =
+            newest.is_ring_stale && self.stored_ring.newest.is_some_and(|it| it.info.id > newest.id);
+        // Only the newest saves of the ring are kept, so they do not replace its snapshots.
         let may_have_changed = facts.end.point.revision > newest.point.revision || facts.has_ring;
         // A snapshot then adds less to the archive than the log since the last one has.
         let is_log_long = facts.end.replay_cost.saturating_sub(newest.replay_cost) > newest.bytes;
@@ -355,7 +380,16 @@ impl Core {
             || newest.version != facts.version
             || (age >= flags.snapshot_interval.0 && (may_have_changed || age >= flags.retention.0))
             || (age >= MIN_SNAPSHOT_INTERVAL && is_log_long)
-            || (age >= HEARTBEAT_INTERVAL && facts.has_ring_recovered)
+            || (age >= HEARTBEAT_INTERVAL && has_ring_recovered)
+    }
+
+    fn is_ring_save_due(&self, now: Instant, flags: &ArchiveFlags) -> bool {
+        let StoredRing { newest, interval, .. } = self.stored_ring;
+        let Some(snapshot) = self.stored_snapshot.filter(|_| self.facts.has_ring) else { return false };
+        let do_snapshots_suffice = interval >= flags.snapshot_interval.0 && !snapshot.is_ring_stale;
+        !do_snapshots_suffice
+            && newest.is_none_or(|copy| self.facts.wall_clock.abs_diff(copy.time) >= interval)
+            && self.last_ring_check.is_none_or(|last| now - last >= interval)
     }
 
     fn should_start(&self, job: Job, now: Instant, flags: &ArchiveFlags) -> bool {
@@ -371,7 +405,13 @@ impl Core {
             (Job::Snapshot, State::Uploading) => {
                 !is_running(Job::Retention) && (self.is_snapshot_due(flags) || self.is_failing(&[job]))
             }
-            (Job::Retention, State::Announcing | State::Uploading) if !is_running(Job::Snapshot) => {
+            // So do saves of the ring and retention. A long snapshot does not hold up the saves.
+            (Job::Ring, State::Uploading) => {
+                !is_running(Job::Retention) && (self.is_ring_save_due(now, flags) || self.is_failing(&[job]))
+            }
+            (Job::Retention, State::Announcing | State::Uploading)
+                if !is_running(Job::Snapshot) && !is_running(Job::Ring) =>
+            {
                 // Uploads may be failing because the store is full.
                 let is_failing = self.is_failing(&[Job::Announce, Job::Log, Job::Snapshot]);
                 let interval = if is_failing { HEARTBEAT_INTERVAL } else { RETENTION_INTERVAL };
@@ -388,7 +428,10 @@ impl Core {
             (Job::TakeOver, State::TakingOver | State::Waiting)
             | (Job::Heartbeat | Job::Secrets, State::Uploading | State::Draining)
             | (Job::Announce | Job::RecordOutage | Job::CheckAccess, _) => true,
-            (Job::TakeOver | Job::Log | Job::Snapshot | Job::Heartbeat | Job::Secrets | Job::Retention, _) => false,
+            (
+                Job::TakeOver | Job::Log | Job::Snapshot | Job::Heartbeat | Job::Secrets | Job::Retention | Job::Ring,
+                _,
+            ) => false,
         }
     }
 

@@ -2,7 +2,7 @@
 //! could take over.
 //!
 //! ```text
-//! facts ──> `core` ──> jobs: `takeover` and `succession`, `uploader`, `snapshots`, `audit`, `retention`
+//! facts ──> `core` ──> jobs: `takeover` and `succession`, `uploader`, `snapshots`, `ring`, `audit`, `retention`
 //!             ^─────────┘ results and findings
 //! ```
 //!
@@ -12,6 +12,7 @@
 mod audit;
 mod core;
 mod retention;
+mod ring;
 mod snapshots;
 mod status;
 mod succession;
@@ -44,7 +45,6 @@ pub(crate) use self::status::collect_metrics;
 use self::uploader::{SEGMENT_BYTES, Uploader};
 use crate::archive::{ArchiveError, Bucket, RestorePoint, Timeline, UploadId};
 use crate::flags::ArchiveFlags;
-use crate::health::ClusterHealth;
 use crate::members::context::{Mode, NodeContext};
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
@@ -182,7 +182,6 @@ impl Archiver {
     fn observe(&self, uploader: Option<&Uploader<'_>>) -> Facts {
         let leadership = *self.view.subscribe_leadership().borrow();
         let end = uploader.map(|uploader| *uploader.end.borrow());
-        let lacks_ring = self.core.lock().usable_snapshot().is_some_and(|snapshot| snapshot.is_ring_stale);
         let requested = records::ARCHIVE_SNAPSHOT_AFTER.get_valid(&self.view.configuration());
         Facts {
             leading_term: (leadership.leader == Some(self.view.me()) && !self.view.is_fenced())
@@ -196,8 +195,7 @@ impl Archiver {
             end: end.unwrap_or_default(),
             has_full_segment: end.is_some_and(|end| self.storage.log().bytes_after_index(end.index) >= SEGMENT_BYTES),
             has_outage: records::ARCHIVE_BEHIND_SINCE.get_valid(&self.view.configuration()).is_some(),
-            has_ring: !self.ring.layout().slots.is_empty(),
-            has_ring_recovered: lacks_ring && ClusterHealth::cached(&self.replication).unavailable_slot_count() == 0,
+            has_ring: self.has_ring(),
             snapshot_wanted_after: self.divergences().iter().map(|it| it.index).chain(requested).max(),
         }
     }
@@ -219,6 +217,7 @@ impl Archiver {
             Job::Heartbeat => uploader?.write_heartbeat().await?,
             Job::Secrets => uploader?.update_secrets().await?,
             Job::Retention => uploader?.apply_retention().await?,
+            Job::Ring => uploader?.save_ring().await?,
             Job::RecordOutage => self.record_outage().await,
             Job::CheckAccess => self.open_leaders_timeline().await?,
         }
@@ -236,6 +235,10 @@ impl Archiver {
         self.report_finding(finding);
         self.core_changed.notify_one();
         std::future::pending().await
+    }
+
+    fn has_ring(&self) -> bool {
+        !self.ring.layout().slots.is_empty()
     }
 
     fn flags(&self) -> &ArchiveFlags {

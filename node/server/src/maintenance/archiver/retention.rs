@@ -61,9 +61,11 @@ impl Uploader<'_> {
         } else if !expired.is_empty() {
             let _: Result<_, _> = self.write_manifest(|manifest| manifest.remove_snapshots(expired)).await;
         }
-        // The newest snapshot may not be in a stored manifest yet.
+        // The newest snapshot and the newest save may not be in a stored manifest yet.
         if branch.timeline.id == self.timeline.id {
-            kept.snapshots.extend(&self.manifest.lock().await.snapshots);
+            let next = self.manifest.lock().await;
+            kept.snapshots.extend(&next.snapshots);
+            kept.details.ring.saves.extend(&next.details.ring.saves);
         }
         // A successor may have copied an earlier manifest, which still lists the expired snapshots.
         self.archiver.confirm_leadership().await?;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use muster_api::backup::RingRecord;
 use muster_store::corruption::Remedy;
 use muster_store::memory;
 use muster_store::state::snapshot::SnapshotReader;
@@ -10,12 +9,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::audit::Scope;
 use super::core::{Finding, Job, MAX_RETRY_DELAY, MIN_SEGMENT_INTERVAL, POLL_INTERVAL};
+use super::ring::{RingSource, UploadedRing};
 use super::run_blocking;
 use super::status::Problem;
 use super::uploader::Uploader;
-use crate::archive::{ArchiveError, Chunk, RestorePoint, SnapshotInfo};
-use crate::service::backup::{append_frame, to_backup_record};
-use crate::service::ring::{RingError, RingScan};
+use crate::archive::{ArchiveError, Chunk, Manifest, RestorePoint, SnapshotInfo};
 
 /// A snapshot keeps old tables on the disk, so it is abandoned if the store is unavailable for this long.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,19 +33,7 @@ impl Uploader<'_> {
         }
         // A snapshot is wasted on a timeline that another cluster has taken over.
         drop(self.inspect_archive(Scope::Own).await?);
-        // A partial ring is better than nothing, but must not supersede a complete one.
-        let allow_stale = self.manifest.lock().await.snapshots.iter().all(|snapshot| snapshot.is_ring_stale);
-        let ring = self.archiver.ring.start_scan(allow_stale).await.map_err(ring_error)?;
-        // This provides a new id, and shows that the store works before the snapshot pins any tables. It also renews the
-        // key, so that the snapshot survives a lifecycle rule that deletes old objects.
-        let manifest = self.announce().await?;
-        let mut snapshot =
-            SnapshotInfo { id: manifest.id, replay_cost: manifest.end.replay_cost, ..Default::default() };
-        if let Err(error) = self.upload_and_verify_chunks(&mut snapshot, ring).await {
-            // If this fails too, retention deletes the chunks later.
-            let _: Result<_, _> = self.timeline.delete_snapshots(|id| id == snapshot.id).await;
-            return Err(error);
-        }
+        let (snapshot, ring) = self.upload_with_best_ring().await?;
 
         // The next leader can continue the timeline only if its log reaches the snapshot.
         let mut end = self.end.subscribe();
@@ -55,6 +41,7 @@ impl Uploader<'_> {
         {
             let mut manifest = self.manifest.lock().await;
             manifest.snapshots.push(snapshot);
+            self.record_ring_copy(&mut manifest, snapshot.id, ring);
             self.archiver.report_finding(Finding::StoredChunks(snapshot));
             manifest.details.snapshot_authors.insert(snapshot.id, self.archiver.view.me());
         }
@@ -68,18 +55,52 @@ impl Uploader<'_> {
 
     /// Lists the newest snapshot in a manifest, and checks that a restore finds all that it needs.
     async fn publish_snapshot(&self) -> Result<(), ArchiveError> {
-        self.retry_through_outage(|| self.write_manifest(|_| {})).await?;
+        self.retry_through_outage(Job::Snapshot, || self.write_manifest(|_| {})).await?;
         self.archiver.report_finding(Finding::PublishedSnapshot);
         self.archiver.report_message(Problem::LostData, None);
-        self.retry_through_outage(|| self.check_new_snapshot()).await
+        self.retry_through_outage(Job::Snapshot, || self.check_new_snapshot()).await
     }
 
-    async fn upload_and_verify_chunks(&self, snapshot: &mut SnapshotInfo, ring: RingScan) -> Result<(), ArchiveError> {
-        self.upload_state(snapshot).await?;
-        self.upload_ring(snapshot, ring).await?;
-        let id = snapshot.id;
+    /// Uploads the chunks of a snapshot. An unavailable ring must not keep `/kv` from getting snapshots, because a
+    /// timeline restores nothing without one, and retention could never delete its log.
+    async fn upload_with_best_ring(&self) -> Result<(SnapshotInfo, UploadedRing), ArchiveError> {
+        let mut result = match self.archiver.ring.start_scan(false).await.map(drop) {
+            Ok(()) => self.upload_chunks(&RingSource::Quorum).await,
+            Err(error) => Err(error.into()),
+        };
+        if matches!(result, Err(ArchiveError::Ring(_))) && self.archiver.has_ring() {
+            for source in self.list_ring_fallbacks().await? {
+                result = self.upload_chunks(&source).await;
+                if !matches!(result, Err(ArchiveError::Ring(_))) {
+                    break;
+                }
+            }
+        }
+        result
+    }
+
+    async fn upload_chunks(&self, source: &RingSource) -> Result<(SnapshotInfo, UploadedRing), ArchiveError> {
+        // This provides a new id, and shows that the store works before the snapshot pins any tables. It also renews the
+        // key, so that the snapshot survives a lifecycle rule that deletes old objects.
+        let Manifest { id, end, .. } = self.announce().await?;
+        let uploading = async {
+            let mut snapshot = SnapshotInfo { id, replay_cost: end.replay_cost, ..Default::default() };
+            self.upload_state(&mut snapshot).await?;
+            let ring = self.upload_ring(Job::Snapshot, &mut snapshot, source).await?;
+            self.verify_chunks(Job::Snapshot, &snapshot).await?;
+            Ok((snapshot, ring))
+        };
+        let result = uploading.await;
+        if result.is_err() {
+            // If this fails too, retention deletes the chunks later.
+            let _: Result<_, _> = self.timeline.delete_snapshot(id).await;
+        }
+        result
+    }
+
+    pub(super) async fn verify_chunks(&self, job: Job, snapshot: &SnapshotInfo) -> Result<(), ArchiveError> {
         for number in 0..snapshot.chunks {
-            self.retry_through_outage(|| self.timeline.read_chunk(id, number)).await?;
+            self.retry_through_outage(job, || self.timeline.read_chunk(snapshot.id, number)).await?;
         }
         Ok(())
     }
@@ -109,31 +130,19 @@ impl Uploader<'_> {
             if chunk.size() == 0 {
                 return Ok(());
             }
-            self.upload_chunk(snapshot, chunk).await?;
+            self.upload_chunk(Job::Snapshot, snapshot, chunk).await?;
         }
         Err(ArchiveError::local("this node's disk filled up while the snapshot kept old data on it"))
     }
 
-    async fn upload_ring(&self, snapshot: &mut SnapshotInfo, mut scan: RingScan) -> Result<(), ArchiveError> {
-        let mut pending = Vec::new();
-        while let Some(page) = scan.next_page().await.map_err(ring_error)? {
-            for record in page.into_iter().filter_map(|(key, record)| to_backup_record(key, record)) {
-                append_frame(&Some(record), &mut pending)?;
-                snapshot.ring_keys += 1;
-            }
-            if pending.len() >= memory::ARCHIVE_CHUNK.bytes() {
-                self.upload_chunk(snapshot, Chunk::Ring(std::mem::take(&mut pending).into())).await?;
-            }
-        }
-        snapshot.is_ring_stale = scan.is_stale();
-        snapshot.missing_slots = scan.skipped_slot_count();
-        append_frame(&None::<RingRecord>, &mut pending)?;
-        self.upload_chunk(snapshot, Chunk::Ring(pending.into())).await
-    }
-
-    async fn upload_chunk(&self, snapshot: &mut SnapshotInfo, chunk: Chunk) -> Result<(), ArchiveError> {
+    pub(super) async fn upload_chunk(
+        &self,
+        job: Job,
+        snapshot: &mut SnapshotInfo,
+        chunk: Chunk,
+    ) -> Result<(), ArchiveError> {
         let (id, number) = (snapshot.id, snapshot.chunks);
-        self.retry_through_outage(|| self.timeline.write_chunk(id, number, chunk.clone())).await?;
+        self.retry_through_outage(job, || self.timeline.write_chunk(id, number, chunk.clone())).await?;
         snapshot.chunks += 1;
         snapshot.bytes += chunk.size() as u64;
         Ok(())
@@ -141,7 +150,7 @@ impl Uploader<'_> {
 
     /// Repeats a request while the store is unavailable, so that a short outage does not restart the snapshot. A slow
     /// request is never cancelled.
-    async fn retry_through_outage<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, ArchiveError>
+    pub(super) async fn retry_through_outage<T, F>(&self, job: Job, attempt: impl Fn() -> F) -> Result<T, ArchiveError>
     where
         F: Future<Output = Result<T, ArchiveError>>,
     {
@@ -151,7 +160,7 @@ impl Uploader<'_> {
         let mut delay = POLL_INTERVAL;
         loop {
             let result = attempt().await;
-            self.archiver.report(Job::Snapshot, result.as_ref().err());
+            self.archiver.report(job, result.as_ref().err());
             if !matches!(result, Err(ArchiveError::Unavailable(_)))
                 || failing_since.get_or_insert_with(Instant::now).elapsed() >= limit
             {
@@ -174,8 +183,4 @@ fn read_chunk(reader: &mut SnapshotReader) -> Result<Chunk, ArchiveError> {
         frames.push(frame);
     }
     Ok(Chunk::State(frames))
-}
-
-fn ring_error(error: RingError) -> ArchiveError {
-    ArchiveError::local(format!("cannot read the ring: {error}"))
 }

@@ -27,8 +27,10 @@ pub(super) enum Problem {
 
 impl Archiver {
     pub(crate) fn status(&self) -> ArchiveStatus {
-        let now = self.view.clock.now().as_secs();
+        let now = self.view.clock.now();
         let snapshot = self.core.lock().stored_snapshot();
+        let ring = self.core.lock().stored_ring();
+        let max_ring_age = ring.max_age.or(Some(ring.interval)).filter(|_| snapshot.is_some() && self.has_ring());
         // A snapshot can fail for other reasons than the store.
         let writes = [Job::TakeOver, Job::Announce, Job::Log].map(Problem::Upload);
         let is_write = |problem: &Problem| writes.contains(problem) || *problem == Problem::Upkeep(Job::Heartbeat);
@@ -38,8 +40,10 @@ impl Archiver {
         ArchiveStatus {
             location: self.bucket.location.to_string(),
             lag_ms: self.lag().map(|lag| lag.as_millis() as u64),
-            snapshot_age_ms: snapshot.map(|snapshot| now.saturating_sub(snapshot.point.time) * 1_000),
+            snapshot_age_ms: snapshot.map(|snapshot| now.as_secs().saturating_sub(snapshot.point.time) * 1_000),
             is_ring_incomplete: snapshot.is_some_and(|snapshot| snapshot.is_ring_stale),
+            ring_age_ms: max_ring_age.and(ring.newest).map(|copy| now.abs_diff(copy.time).as_millis() as u64),
+            ring_interval_ms: max_ring_age.map(|age| age.as_millis() as u64),
             upload_interval_ms: Some(self.flags().upload_interval.0.as_millis() as u64),
             error: self.problems.lock().values().next().cloned(),
             has_access,
@@ -62,6 +66,7 @@ impl Archiver {
             Job::Heartbeat | Job::RecordOutage => (Problem::Upkeep(job), "write to"),
             Job::Secrets => (Problem::Upkeep(job), "update the keys, so an old secret may still open"),
             Job::Retention => (Problem::Upkeep(job), "delete old objects from"),
+            Job::Ring => (Problem::Upkeep(job), "save the ring to"),
             Job::CheckAccess => (Problem::Upkeep(job), "read"),
         };
         let location = &self.bucket.location;
@@ -118,5 +123,8 @@ pub(crate) fn collect_metrics(status: &ArchiveStatus, into: &mut MetricsPage) {
     }
     if let Some(age_ms) = status.snapshot_age_ms {
         into.add_gauge("muster_archive_snapshot_age_seconds", "Age of the newest archived snapshot.", age_ms / 1_000);
+    }
+    if let Some(age_ms) = status.ring_age_ms {
+        into.add_gauge("muster_archive_ring_age_seconds", "Age of the archive's copy of the ring.", age_ms / 1_000);
     }
 }

@@ -5,8 +5,9 @@ use std::fmt::Write as _;
 use muster_store::model::archive::{Succession, SuccessionState, TimelineId};
 
 use super::core::Job::*;
+use super::core::StoredRing;
 use super::*;
-use crate::archive::SnapshotInfo;
+use crate::archive::{RingCopy, SnapshotInfo};
 
 struct Script {
     core: Core,
@@ -65,6 +66,16 @@ impl Script {
     fn store_segment(self) -> Self {
         let began = self.now;
         self.find("a segment is stored", Finding::StoredSegment { began })
+    }
+
+    /// Stores a manifest whose newest copy of the ring has this serial number, and is current.
+    fn store_ring(mut self, what: &str, serial: u64, interval_seconds: u64) -> Self {
+        self.facts.has_ring = true;
+        let info = SnapshotInfo { id: UploadId { epoch: 0, serial }, ..SnapshotInfo::default() };
+        let newest = Some(RingCopy { info, time: self.facts.wall_clock });
+        let ring = StoredRing { newest, interval: Duration::from_secs(interval_seconds), max_age: None };
+        let newest = self.core.usable_snapshot();
+        self.find(what, Finding::StoredManifest { newest, ring })
     }
 
     fn wait(mut self, ms: u64) -> Self {
@@ -170,6 +181,34 @@ fn the_core_makes_the_reviewed_decisions() {
             .wait(86_400_000)
             .succeed(Retention)
             .step("a write is uploaded", |it| it.facts.end.point.revision += 1),
+        Script::uploading("the ring is saved at its interval, in turns with retention but beside a snapshot")
+            .store_ring("the ring is in use", 0, 60)
+            .wait(59_000)
+            .wait(1_000)
+            .wait(60_000)
+            .succeed(Ring)
+            .wait(100)
+            .succeed(Retention)
+            .succeed(Ring)
+            .step("muster archive snapshot", request)
+            .wait(59_000)
+            .wait(1_000),
+        Script::uploading("a ring that is too large for more saves is still in the daily snapshot")
+            .store_ring("the ring is in use", 0, 86_400)
+            .wait(86_400_000),
+        Script::uploading("a snapshot without a current ring gets a successor once a save has succeeded")
+            .find(
+                "the ring has no quorum",
+                Finding::StoredChunks(SnapshotInfo { is_ring_stale: true, ..Default::default() }),
+            )
+            .store_ring("its last copy is repeated", 0, 60)
+            .wait(60_000)
+            .fail(Ring)
+            .wait(100)
+            .fail(Ring)
+            .wait(100)
+            .wait(100)
+            .store_ring("a save is stored", 1, 60),
         Script::uploading("a snapshot outlasts a gap in the log")
             .step("muster archive snapshot", request)
             .find("the log was compacted", Finding::LogCompacted)
@@ -194,12 +233,13 @@ fn only_a_complete_archive_counts_as_restorable() {
     let snapshot = |serial| SnapshotInfo { id: UploadId { epoch: 1, serial }, ..SnapshotInfo::default() };
     let (first, second) = (snapshot(1), snapshot(2));
     let log = StoredLog { index: 7, time: Duration::ZERO };
-    let listed = |snapshot| StoredManifest { newest: Some(snapshot) };
+    let listed = |snapshot| StoredManifest { newest: Some(snapshot), ring: StoredRing::default() };
+    let unlisted = StoredManifest { newest: None, ring: StoredRing::default() };
     let outdated = OutdatedSnapshot(first.id);
     // After a takeover of a timeline that has the first snapshot: the restorable index, and whether a snapshot is due.
     for (case, findings, expected) in [
         ("intact", &[log][..], (Some(7), false)),
-        ("no snapshot is listed", &[BrokenSnapshot, StoredManifest { newest: None }, log], (None, true)),
+        ("no snapshot is listed", &[BrokenSnapshot, unlisted, log], (None, true)),
         ("a segment is missing", &[outdated, LostData, log], (None, true)),
         ("the next snapshot is not published", &[outdated, LostData, StoredChunks(second), log], (None, true)),
         (

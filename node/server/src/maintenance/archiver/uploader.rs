@@ -13,7 +13,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use super::audit::Audit;
-use super::core::Finding;
+use super::core::{Finding, StoredRing};
+use super::ring::RingState;
 use super::{Archiver, has_matching_encryption};
 use crate::archive::{ArchiveError, Catalog, LogEnd, Manifest, RestorePoint, Timeline, UploadId, last_index_in_shard};
 
@@ -33,6 +34,7 @@ pub(super) struct Uploader<'a> {
     appending: Mutex<()>,
     /// Lock this before `manifest`.
     pub(super) audit: Mutex<Audit>,
+    pub(super) ring: parking_lot::Mutex<RingState>,
 }
 
 impl<'a> Uploader<'a> {
@@ -46,6 +48,7 @@ impl<'a> Uploader<'a> {
             stored_manifest: parking_lot::Mutex::default(),
             appending: Mutex::default(),
             audit: Mutex::default(),
+            ring: parking_lot::Mutex::default(),
         }
     }
 
@@ -61,9 +64,7 @@ impl<'a> Uploader<'a> {
         let archiver = self.archiver;
         let mut manifest = self.manifest.lock().await;
         change(&mut manifest);
-        // A copy of this process, such as a resumed memory image, has the same epoch. Random steps let it be noticed.
-        manifest.id.serial += 1 + world::random() % 100;
-        *archiver.last_manifest.lock() = manifest.id;
+        *archiver.last_manifest.lock() = advance_id(&mut manifest);
         manifest.written = archiver.view.clock.now().as_secs();
         manifest.end = *self.end.borrow();
         manifest.details.writer = archiver.describe_self();
@@ -71,10 +72,19 @@ impl<'a> Uploader<'a> {
         let divergences = archiver.divergences();
         manifest.details.divergences.retain(|old| divergences.iter().all(|new| new.node != old.node));
         manifest.details.divergences.extend(divergences);
+        manifest.prune_ring_times();
+        let interval = self.schedule_ring_saves(&mut manifest);
         self.timeline.write_manifest(manifest.clone()).await?;
         *self.stored_manifest.lock() = Some(manifest.id);
-        archiver.report_finding(Finding::StoredManifest { newest: manifest.snapshots.last().copied() });
+        let ring =
+            StoredRing { newest: manifest.ring_copies().pop(), interval, max_age: manifest.details.ring.interval };
+        archiver.report_finding(Finding::StoredManifest { newest: manifest.snapshots.last().copied(), ring });
         Ok(manifest.clone())
+    }
+
+    /// Returns a new id without writing a manifest.
+    pub(super) async fn reserve_id(&self) -> UploadId {
+        advance_id(&mut *self.manifest.lock().await)
     }
 
     pub(super) fn last_stored_manifest(&self) -> Option<UploadId> {
@@ -197,6 +207,12 @@ impl Archiver {
         let name = &self.context.flags.name;
         self.view.member_list().members.get(&self.view.me()).map_or(name.clone(), |it| format!("{name} at {}", it.peer))
     }
+}
+
+fn advance_id(manifest: &mut Manifest) -> UploadId {
+    // A copy of this process, such as a resumed memory image, has the same epoch. Random steps let it be noticed.
+    manifest.id.serial += 1 + world::random() % 100;
+    manifest.id
 }
 
 fn is_lease_timekeeping(record: &LogRecord) -> bool {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow::{Break, Continue};
+use std::time::Duration;
 use std::{fs, io};
 
 use muster_api::backup::Summary;
@@ -20,7 +21,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{BackupSummary, Source};
 use crate::archive::{ArchiveError, Branch, Bucket, Catalog, Replay, ReplayOptions, Target};
 use crate::flags::{ArchiveLocation, Flags, Restore};
-use crate::offline::archive::CommandRuntime;
+use crate::offline::archive::{CommandRuntime, describe_time};
 use crate::service::backup::BackupHeader;
 
 /// The point of an archive that a restore has chosen.
@@ -37,7 +38,7 @@ pub(crate) struct ArchivePlan {
     pub(super) succession: Succession,
 }
 
-/// What to do if a manifest or a snapshot is corrupt, but an earlier one is intact.
+/// What to do if a manifest, a snapshot or a save of the ring is corrupt, but an earlier one is intact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OnCorruption {
     Fail,
@@ -106,8 +107,18 @@ impl ArchivePlan {
         remove_path_if_exists(&options.dir)?;
         fs::create_dir(&options.dir)?;
         let mut snapshots = self.branch.snapshots_before(self.target);
+        let mut broken_saves = 0;
         let mut replay = loop {
-            match self.runtime.block_on(Replay::start(&self.branch, snapshots, &options)) {
+            let save =
+                self.branch.manifest.ring_saves_before(self.target, snapshots).into_iter().nth_back(broken_saves);
+            match self.runtime.block_on(Replay::start(&self.branch, snapshots, save, &options)) {
+                Err(ArchiveError::BrokenRingSave(cause)) if on_corruption == OnCorruption::FallBack => {
+                    log::warn!(
+                        error:% = cause;
+                        "{cause}; using an EARLIER COPY OF THE RING. If a running cluster has replaced that save, restore again"
+                    );
+                    broken_saves += 1;
+                }
                 Err(ArchiveError::BrokenSnapshot { cause, earlier: Some(earlier) })
                     if on_corruption == OnCorruption::FallBack =>
                 {
@@ -117,7 +128,8 @@ impl ArchivePlan {
                 started => break started?,
             }
         };
-        if on_corruption == OnCorruption::Fail && replay.snapshot.missing_slots > 0 {
+        let ring = replay.ring_save.unwrap_or(replay.snapshot);
+        if on_corruption == OnCorruption::Fail && ring.missing_slots > 0 {
             return Err(ArchiveError::local(
                 "its snapshot lacks a part of the ring; `muster restore` restores the rest",
             ));
@@ -128,9 +140,9 @@ impl ArchivePlan {
             cluster: Some(self.branch.timeline.id.cluster),
             made: replay.point().time,
             revision: replay.point().revision,
-            ring_keys: Some(replay.snapshot.ring_keys),
-            stale: replay.snapshot.is_ring_stale,
-            missing_slots: replay.snapshot.missing_slots,
+            ring_keys: Some(ring.ring_keys),
+            stale: self.branch.manifest.ring_time(&ring).is_none(),
+            missing_slots: ring.missing_slots,
             secured: self.branch.timeline.is_encrypted,
             ..Summary::default()
         };
@@ -156,28 +168,35 @@ impl ArchiveSource {
     }
 
     pub(super) fn summarize(mut self, without_ring: bool) -> BackupSummary {
-        let Replay { snapshot, index, .. } = self.replay;
+        let Replay { snapshot, ring_save, index, .. } = self.replay;
         let timeline = self.plan.branch.timeline.id;
         let mut ages = format!("/kv is as of {}, from timeline {}", Time::At(self.summary.made), self.plan.branch.name);
         if self.plan.branch.manifest.is_suspect(&snapshot) {
             ages += ".\nThe snapshot comes from a node whose data was later proven wrong, so some values MAY BE WRONG";
         }
+        let ring = ring_save.unwrap_or(snapshot);
+        let recorded = self.plan.branch.manifest.ring_time(&ring).unwrap_or(Duration::from_secs(ring.point.time));
+        // The ring may have stayed unchanged until after the restored point.
+        let ring_time = match self.plan.target {
+            Target::Time(time) => recorded.min(Duration::from_secs(time)),
+            Target::Revision(_) => recorded.min(Duration::from_secs(self.summary.made)),
+            Target::Index(_) => recorded,
+        };
         // The first use of the ring logs a layout, so the replayed state knows of it even if the snapshot does not.
-        let has_ring = snapshot.ring_keys > 0 || !self.replay.state.subscribe_layout().borrow().slots.is_empty();
+        let has_ring = ring.ring_keys > 0 || !self.replay.state.subscribe_layout().borrow().slots.is_empty();
         if without_ring {
             self.summary.ring_keys = None;
         } else if has_ring {
-            ages += &format!(
-                ".\nThe ring is only in snapshots, so it LACKS any writes after {}",
-                Time::At(snapshot.point.time)
-            );
+            ages += &format!(".\nThe ring is as of {}, so it LACKS any later writes", describe_time(ring_time));
         }
+        let save = ring_save.map(|save| format!(" {}", save.id)).unwrap_or_default();
+        let source = format!("{timeline} {} {index} {}{save}", snapshot.id, self.summary.revision);
         BackupSummary {
             is_isolated: false,
             description: format!("{}.\n{ages}", self.summary),
-            checksum: xxh3_64(format!("{timeline} {} {index} {}", snapshot.id, self.summary.revision).as_bytes()),
+            checksum: xxh3_64(source.as_bytes()),
             // A ring that was never used lacks no writes, so it is as recent as `/kv`.
-            ring_time: Some(if has_ring { snapshot.point.time } else { self.summary.made }),
+            ring_time: Some(if has_ring { ring_time.as_secs() } else { self.summary.made }),
             is_secured: self.summary.secured,
         }
     }

@@ -81,7 +81,7 @@ pub enum RestoreError {
     },
     /// The archive cannot be read, or does not have the requested data.
     #[error("{}{source}", match source {
-        ArchiveError::Unconfirmed | ArchiveError::Stale(_) | ArchiveError::Incomplete(_) => String::new(),
+        ArchiveError::Unconfirmed | ArchiveError::Stale(_) | ArchiveError::StaleRing(_) | ArchiveError::Incomplete(_) => String::new(),
         _ => format!("cannot use the archive {url}: "),
     })]
     Archive {

@@ -32,7 +32,7 @@ use std::time::Duration;
 pub use requests::list::KeyPage;
 pub(crate) use requests::scan::RingScan;
 pub use service::Ring;
-pub(crate) use service::RunningRing;
+pub(crate) use service::{RingFingerprint, RunningRing};
 #[cfg(simulated)]
 pub use simulated::SimulatedRing;
 pub(crate) use wire::RING_STREAM;

@@ -1,5 +1,6 @@
 //! The entry point of the ring keyspace: starts its components and routes calls to them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -65,6 +66,21 @@ impl std::fmt::Debug for Ring {
 pub(crate) struct RunningRing {
     pub(crate) ring: Arc<Ring>,
     _tasks: [AbortOnDropHandle<()>; 6],
+}
+
+/// Changes with every write that a quorum acknowledges, because each quorum includes one of these owners.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RingFingerprint {
+    /// The last change of any slot, or `None` if the ring does not exist.
+    epoch: Option<u64>,
+    /// The length of the log of each owner that has responded.
+    log_entries: BTreeMap<NodeNumber, u64>,
+}
+
+impl RingFingerprint {
+    pub(crate) fn is_unused(&self) -> bool {
+        self.epoch.is_none()
+    }
 }
 
 impl Ring {
@@ -224,6 +240,24 @@ impl Ring {
         }
     }
 
+    /// Asks the owners how far their logs have got. Returns `None` unless a quorum of each slot responds.
+    pub(crate) async fn fetch_fingerprint(&self) -> Option<RingFingerprint> {
+        self.planner.fetch_layout_if_unknown().await.ok()?;
+        let layout = self.layout();
+        let owners = BTreeSet::from_iter(layout.slots.iter().flat_map(|slot| slot.data_holders()));
+        let ask = async |node: NodeNumber| {
+            let id = self.node_id_if_alive(&layout, node)?;
+            let response = self.call_node(id, RingCall::RepairStatus, STATUS_TIMEOUT).await?;
+            let RingResponse::RepairStatus { log_entries, .. } = response else { return None };
+            Some((node, log_entries?))
+        };
+        let responses = join_all(owners.into_iter().map(async |node| ask(node).await)).await;
+        let log_entries = BTreeMap::from_iter(responses.into_iter().flatten());
+        let has_responded = |node| log_entries.contains_key(&node);
+        let has_quorums = layout.slots.iter().all(|slot| slot.tolerated_failures(has_responded).is_some());
+        has_quorums.then(|| RingFingerprint { epoch: layout.slots.iter().map(|slot| slot.epoch).max(), log_entries })
+    }
+
     /// Handles a peer's calls until the connection closes.
     pub(crate) async fn serve_connection(&self, from: Uuid, stream: PeerStream) -> std::io::Result<()> {
         self.shared.calls.ping_open_connections(from);
@@ -358,7 +392,7 @@ impl Ring {
     /// Fetches a node's repair status. Returns `None` if the node does not respond.
     pub async fn fetch_repair_status(&self, id: Uuid) -> Option<Repair> {
         let response = self.call_node(id, RingCall::RepairStatus, STATUS_TIMEOUT).await?;
-        let RingResponse::RepairStatus { keys, repaired, hints, compared_ms } = response else { return None };
+        let RingResponse::RepairStatus { keys, repaired, hints, compared_ms, .. } = response else { return None };
         Some(Repair { keys, repaired, hints, compared_ms })
     }
 

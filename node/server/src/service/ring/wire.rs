@@ -168,6 +168,9 @@ pub(crate) enum RingResponse {
         repaired: u64,
         hints: u64,
         compared_ms: Option<u64>,
+        /// How many records the node has ever stored as this member, or `None` if it does not know.
+        #[serde(deserialize_with = "crate::appended::or_default")]
+        log_entries: Option<u64>,
     },
     /// The owner has the same copy as the caller.
     Same,

@@ -5,6 +5,7 @@ mod alerts;
 mod copies;
 mod network;
 mod releases;
+mod ring;
 mod stores;
 mod upkeep;
 

@@ -14,7 +14,7 @@ use super::{Archived, next_second};
 use crate::disks::healing::{alter_without_changing_checksum, has_quarantine};
 
 /// A mount point, which is unmounted when this is dropped.
-struct Mount(String);
+pub(super) struct Mount(String);
 
 impl Mount {
     async fn tmpfs(dir: &str, size: &str) -> Self {
@@ -22,7 +22,7 @@ impl Mount {
         Self(dir.to_owned())
     }
 
-    async fn read_only(dir: &str) -> Self {
+    pub(super) async fn read_only(dir: &str) -> Self {
         system("mount", &["-o", "bind,ro", dir, dir]).await.exits(0);
         Self(dir.to_owned())
     }
@@ -44,7 +44,7 @@ async fn a_snapshot_on_request_saves_the_ring() {
     it.run("ring put cart apples").await.exits(0);
     it.put("later", "write").await;
     it.wait_until_archived().await;
-    assert!(it.offline("verify URL").await.exits(0).out.contains("so it LACKS any writes"));
+    assert!(it.offline("verify URL").await.exits(0).out.contains("so it LACKS any later writes"));
     it.run("archive snapshot").await.exits(0);
     let summary = muster_e2e::cli::muster(&["-e", &it.cluster.endpoint(0), "archive", "status"]).await;
     assert!(summary.exits(0).out.contains(&it.url));

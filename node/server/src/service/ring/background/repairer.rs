@@ -259,6 +259,10 @@ impl Repairer {
             hints: self.hints.count(),
             compared_ms: (compared > 0)
                 .then(|| timestamp_to_millis(self.shared.now_timestamp().saturating_sub(compared))),
+            log_entries: match self.shared.replica.store_if_open() {
+                Some(store) => Some(store.durable_progress().unwrap_or(store.progress_at_open()).entries),
+                None => self.shared.replica.record_count().filter(|count| *count == 0),
+            },
         }
     }
 }
