@@ -3,6 +3,7 @@
 
 mod alerts;
 mod copies;
+mod guide;
 mod network;
 mod releases;
 mod ring;
