@@ -314,7 +314,8 @@ impl Filesystem for Drive {
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
         let file_system = self.0.file_system();
-        let all = file_system.capacity / BLOCK;
+        // A size of zero would mean that the free space is unknown.
+        let all = (file_system.capacity / BLOCK).max(1);
         let free = file_system.free() / BLOCK;
         reply.statfs(all, free, free, 1 << 20, 1 << 20, BLOCK as u32, 255, BLOCK as u32);
     }

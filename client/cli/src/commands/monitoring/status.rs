@@ -242,6 +242,11 @@ fn format_bytes_written(disk: &Disk) -> String {
     }
 }
 
+fn format_free_space(disk: &Disk) -> String {
+    // Some file systems do not report their free space.
+    if disk.free_bytes == 0 && !disk.full { "-".to_owned() } else { output::format_size(disk.free_bytes) }
+}
+
 /// Returns the role to display. A leader that has lost its quorum still reports the leader role, but is shown as a
 /// voter.
 fn displayed_role(status: &NodeStatus) -> Option<Role> {
@@ -278,7 +283,7 @@ fn member_row(member: &Member, status: Option<&NodeStatus>, last: u64, is_up: bo
                 .fold(0, u64::saturating_add),
         )
         .into(),
-        Cell::new(output::format_size(disk.free_bytes), if disk.full { TextStyle::Bad } else { TextStyle::Plain }),
+        Cell::new(format_free_space(disk), if disk.full { TextStyle::Bad } else { TextStyle::Plain }),
         format!("{:.1} ms", disk.sync_ms_p99).into(),
         status.version.as_str().into(),
     ]
@@ -322,7 +327,7 @@ fn print_node_details(status: &NodeStatus, members: &[Member], format: Format) -
                 output::format_size(disk.log_bytes),
                 output::format_size(disk.state_bytes),
                 output::format_size(disk.history_bytes),
-                output::format_size(disk.free_bytes)
+                format_free_space(disk)
             ),
         ),
         ("written", format_bytes_written(disk)),

@@ -59,7 +59,9 @@ function stateOf(health, member) {
 function tileDetails(health, member) {
   const status = statusOf(health, member.id);
   if (status) {
-    return `${formatSize(status.disk.free_bytes)} free, fsync p99 ${formatLatency(status.disk.sync_ms_p99)}`;
+    // Some file systems do not report their free space.
+    const free = status.disk.free_bytes || status.disk.full ? `${formatSize(status.disk.free_bytes)} free, ` : "";
+    return `${free}fsync p99 ${formatLatency(status.disk.sync_ms_p99)}`;
   }
   if (member.last_seen_ms !== null) {
     return `last seen ${formatDuration(member.last_seen_ms)} ago`;
