@@ -174,7 +174,7 @@ impl Reporter {
                 since.as_secs()
             )),
             (None, None, DiskSpace::Critical) => {
-                Check::failed(format!("{full}; this node serves reads, and accepts writes once there is space"))
+                Check::failed(format!("{full}; this node serves local reads, and catches up once there is space"))
             }
             // Stay ready: all replicas fill up at the same time, and load balancers must still forward the deletes that
             // free space.

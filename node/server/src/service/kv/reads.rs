@@ -257,6 +257,7 @@ impl Keyspace {
         if self.revision() >= revision {
             return Ok(());
         }
+        self.check_can_catch_up()?;
         let _phase = trace::enter_phase(Phase::CatchUp);
         let reached = tokio::select! {
             reached = timeout_at(deadline, self.revision_waiters.wait_until_applied(revision)) => reached.is_ok(),
@@ -272,16 +273,25 @@ impl Keyspace {
     }
 
     async fn wait_for_read_index(&self, point: ConfirmedIndex, deadline: Instant) -> Result<(), ReadError> {
+        self.check_can_catch_up()?;
         let _phase = trace::enter_phase(Phase::CatchUp);
         let mut progress = self.progress.clone();
-        match timeout_at(deadline, progress.wait_for(|progress| has_applied(progress, point))).await {
-            Ok(Ok(_)) => Ok(()),
-            _ if self.view.is_disk_too_full_to_apply() => Err(ReadError::TooStale(self.view.disk_full_message())),
-            _ => {
-                let reason = "this node is behind the leader and did not catch up in time; use another node".to_owned();
-                Err(ReadError::TooStale(reason))
-            }
+        if let Ok(Ok(_)) = timeout_at(deadline, progress.wait_for(|progress| has_applied(progress, point))).await {
+            return Ok(());
         }
+        self.check_can_catch_up()?;
+        let reason = "this node is behind the leader and did not catch up in time; use another node".to_owned();
+        Err(ReadError::TooStale(reason))
+    }
+
+    /// Fails if this node applies no entries. A read that waited for them would only keep its client from trying
+    /// another node.
+    fn check_can_catch_up(&self) -> Result<(), ReadError> {
+        if !self.view.is_disk_too_full_to_apply() {
+            return Ok(());
+        }
+        let why = self.view.disk_full_message();
+        Err(ReadError::TooStale(format!("this node cannot catch up with the leader, because {why}; use another node")))
     }
 }
 
