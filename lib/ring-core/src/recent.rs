@@ -24,9 +24,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::Record;
 
-/// The maximum duration of a request. An owner remembers each write for at least this long, unless [`MAX_WRITES`] newer
-/// writes arrive first.
+/// The maximum duration of a request.
 pub const MAX_REQUEST: Duration = Duration::from_secs(60);
+
+/// An owner remembers each write for at least this long, unless [`MAX_WRITES`] newer writes arrive first. It is as long
+/// as `/kv` keeps an idempotency key, so that one retry policy suits both keyspaces.
+pub const RETENTION: Duration = Duration::from_secs(600);
 
 /// The maximum number of writes in each of the two generations of [`RecentWrites`]. A full generation takes about 18
 /// MB.
@@ -72,7 +75,7 @@ enum WriteState {
     Stored,
 }
 
-/// The ids of the writes that an owner has voted for or stored in the last one to two minutes.
+/// The ids of the writes that an owner has voted for or stored recently: in the last one to two retention periods.
 #[derive(Debug)]
 pub struct RecentWrites {
     /// The start of the period that `older` and `newer` cover. Writes from before this time may have been forgotten.
@@ -81,19 +84,24 @@ pub struct RecentWrites {
     newer_since: Duration,
     newer: HashMap<u64, WriteState>,
     max_writes: usize,
+    retention: Duration,
     token: DedupToken,
 }
 
 impl RecentWrites {
-    /// Creates an empty set. `now` must come from a monotonic clock, and `instance` must be random.
-    pub fn new(now: Duration, instance: u64) -> Self {
-        Self::with_limit(now, instance, MAX_WRITES)
-    }
-
-    /// Like [`Self::new`], with a custom limit instead of [`MAX_WRITES`].
-    pub fn with_limit(now: Duration, instance: u64, max_writes: usize) -> Self {
+    /// Creates an empty set. `now` must come from a monotonic clock, and `instance` must be random. The usual limits
+    /// are [`MAX_WRITES`] and [`RETENTION`].
+    pub fn new(now: Duration, instance: u64, max_writes: usize, retention: Duration) -> Self {
         let token = DedupToken { instance, generation: 1 };
-        Self { max_writes, token, since: now, older: HashMap::new(), newer_since: now, newer: HashMap::new() }
+        Self {
+            max_writes,
+            retention,
+            token,
+            since: now,
+            older: HashMap::new(),
+            newer_since: now,
+            newer: HashMap::new(),
+        }
     }
 
     /// Returns a token for writes that have not had a token of this owner yet.
@@ -138,7 +146,7 @@ impl RecentWrites {
 
     /// Forgets old writes. Call this periodically, so that the memory is freed even if no new writes arrive.
     pub fn expire_old_writes(&mut self, now: Duration) {
-        if now.saturating_sub(self.newer_since) > MAX_REQUEST || self.newer.len() >= self.max_writes {
+        if now.saturating_sub(self.newer_since) > self.retention || self.newer.len() >= self.max_writes {
             let capacity = self.newer.len();
             self.older = std::mem::replace(&mut self.newer, HashMap::with_capacity(capacity));
             self.since = self.newer_since;
@@ -155,12 +163,16 @@ mod tests {
 
     const AT: fn(u64) -> Duration = Duration::from_secs;
 
+    fn start(now: u64, instance: u64) -> RecentWrites {
+        RecentWrites::new(AT(now), instance, MAX_WRITES, RETENTION)
+    }
+
     fn attempt(write: u64, number: u32, age: u64) -> Attempt {
         Attempt { write, number, age: AT(age), token: DedupToken { instance: 1, generation: 1 } }
     }
 
     #[test]
-    fn a_write_is_recalled_for_a_minute() {
+    fn a_write_is_recalled_for_ten_minutes() {
         let actor = Actor(1);
         let mut record = Record::default();
         record
@@ -174,24 +186,24 @@ mod tests {
                 metadata: Default::default(),
             })
             .unwrap();
-        let mut recent = RecentWrites::new(AT(100), 1);
+        let mut recent = start(100, 1);
         recent.record_stored_writes(&record, AT(110));
         assert_eq!(recent.dedup_status(attempt(8, 1, 5), AT(111)), DedupStatus::New);
         assert_eq!(recent.dedup_status(attempt(8, 1, 12), AT(111)), DedupStatus::Unsure, "sent before the start");
-        assert_eq!(recent.vote_for_attempt(attempt(7, 1, 59), AT(169)), DedupStatus::Known);
-        assert_eq!(recent.vote_for_attempt(attempt(7, 1, 130), AT(240)), DedupStatus::Unsure);
+        assert_eq!(recent.vote_for_attempt(attempt(7, 1, 599), AT(709)), DedupStatus::Known);
+        assert_eq!(recent.vote_for_attempt(attempt(7, 1, 1_210), AT(1_320)), DedupStatus::Unsure);
     }
 
     #[test]
     fn an_owner_votes_for_one_attempt() {
-        let mut recent = RecentWrites::new(AT(0), 1);
+        let mut recent = start(0, 1);
         let votes = [1, 0, 1].map(|number| recent.vote_for_attempt(attempt(7, number, 0), AT(5)));
         assert_eq!(votes, [DedupStatus::New, DedupStatus::Unsure, DedupStatus::New]);
     }
 
     #[test]
     fn an_owner_without_room_knows_that_it_has_forgotten() {
-        let mut recent = RecentWrites::new(AT(0), 1);
+        let mut recent = start(0, 1);
         recent.vote_for_attempt(attempt(0, 0, 0), AT(1));
         for write in 1..=2 * MAX_WRITES as u64 {
             recent.vote_for_attempt(Attempt { token: recent.issue_token(), ..attempt(write, 0, 0) }, AT(2));
@@ -203,14 +215,14 @@ mod tests {
 
     #[test]
     fn a_token_is_valid_until_a_later_vote_may_be_forgotten() {
-        let mut recent = RecentWrites::new(AT(0), 0);
+        let mut recent = start(0, 0);
         let late = Attempt { token: recent.issue_token(), ..attempt(7, 0, 0) };
         let without_token = Attempt { token: DedupToken::default(), ..late };
         assert_eq!(recent.dedup_status(without_token, AT(0)), DedupStatus::Unsure);
-        assert_eq!(RecentWrites::new(AT(0), 1).dedup_status(late, AT(9)), DedupStatus::Unsure, "after a restart");
-        recent.expire_old_writes(AT(61));
-        assert_eq!(recent.dedup_status(late, AT(61)), DedupStatus::New);
-        recent.expire_old_writes(AT(122));
-        assert_eq!(recent.dedup_status(late, AT(122)), DedupStatus::Unsure);
+        assert_eq!(start(0, 1).dedup_status(late, AT(9)), DedupStatus::Unsure, "after a restart");
+        recent.expire_old_writes(AT(601));
+        assert_eq!(recent.dedup_status(late, AT(601)), DedupStatus::New);
+        recent.expire_old_writes(AT(1_202));
+        assert_eq!(recent.dedup_status(late, AT(1_202)), DedupStatus::Unsure);
     }
 }

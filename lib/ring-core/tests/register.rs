@@ -13,6 +13,7 @@ use bytes::Bytes;
 use muster_ring_core::operation::Failure;
 use muster_ring_core::plan::{PlannerInput, Report, WantedMembers, plan_next_layout_change};
 use muster_ring_core::quorum::{Consistency, majority};
+use muster_ring_core::recent::{MAX_REQUEST, MAX_WRITES};
 use muster_ring_core::{
     Actor, Attempt, CausalContext, Coordinator, DedupStatus, Dot, Layout, LayoutChange, Member, NodeNumber, Operation,
     Output, RecentWrites, Record, Reply, Slot, Write,
@@ -149,6 +150,11 @@ fn time(at: usize) -> Duration {
     Duration::from_secs(60) * at as u32 / MINUTE as u32
 }
 
+/// The retention is as short as it may be, so that owners forget writes during a run.
+fn no_recent_writes(at: usize) -> RecentWrites {
+    RecentWrites::new(time(at), 0, MAX_WRITES, MAX_REQUEST)
+}
+
 struct World {
     random: StdRng,
     broken: Broken,
@@ -172,7 +178,7 @@ fn node_without_data() -> Node {
         layout: Layout::default(),
         record: Record::default(),
         start: 0,
-        recent: RecentWrites::new(Duration::ZERO, 0),
+        recent: no_recent_writes(0),
         epoch_since: 0,
         filled: BTreeSet::new(),
         sources: BTreeMap::new(),
@@ -455,7 +461,7 @@ impl World {
         if !now.is_held_by(number) && node.record != Record::default() {
             // It gives its copy up. If it becomes an owner again, it is another actor.
             node.record = Record::default();
-            node.recent = RecentWrites::new(time(at), 0);
+            node.recent = no_recent_writes(at);
             node.start += 1;
         }
         if now.receiving_nodes().any(|newcomer| newcomer == number) {
@@ -469,7 +475,7 @@ impl World {
     fn restart(&mut self, number: NodeNumber, at: usize) {
         let node = self.nodes.get_mut(&number).unwrap();
         node.start += 1;
-        node.recent = RecentWrites::new(time(at), 0);
+        node.recent = no_recent_writes(at);
         let lost = self.network.extract_if(.., |sent| sent.to == number).collect::<Vec<_>>();
         for Sent { from, epoch, message, .. } in lost {
             if let Message::Read { request, .. } | Message::Store { request, .. } = message {

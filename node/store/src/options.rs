@@ -112,6 +112,8 @@ pub struct Thresholds {
     pub(crate) min_skipped_spans: u64,
     /// The most boundaries in a digest. More would locate a difference more precisely, but make the digest larger.
     pub(crate) digest_boundaries: usize,
+    /// How long an owner in the ring remembers a write, to recognize its retries.
+    pub(crate) ring_write_retention: Duration,
 }
 
 impl Thresholds {
@@ -144,6 +146,7 @@ impl Thresholds {
         event_bytes_per_key: 1 << 10,
         min_skipped_spans: 4,
         digest_boundaries: 1_024,
+        ring_write_retention: muster_ring_core::recent::RETENTION,
     };
 
     /// A simulated cluster writes only a few kilobytes.
@@ -157,6 +160,7 @@ impl Thresholds {
         rows_per_lookup: 1,
         span_keys: 1,
         min_skipped_spans: 1,
+        ring_write_retention: muster_ring_core::recent::MAX_REQUEST,
         ..Self::PRODUCTION
     };
 

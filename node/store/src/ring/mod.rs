@@ -209,10 +209,11 @@ impl RingStore {
                 records: HashMap::new(),
                 digests: vec![RangeSummary { is_complete: is_new, ..RangeSummary::default() }; MIN_RANGES],
                 digest_resets: 0,
-                recent: RecentWrites::with_limit(
+                recent: RecentWrites::new(
                     Duration::ZERO,
                     muster_cluster::world::random(),
                     memory::scale_to_memory_limit(MAX_WRITES),
+                    options.thresholds.ring_write_retention,
                 ),
             }),
             committing: Mutex::default(),

@@ -55,7 +55,7 @@ def put(
     consistency: Consistency = "quorum",
     timeout: Duration | None = None,
 ) -> Request[RingWriteResult]:
-    """Writes a key. The key's owners deduplicate the client's retries for a minute.
+    """Writes a key. The key's owners deduplicate the client's retries for ten minutes.
 
     Args:
         key: The key, 1 to 1,024 bytes of UTF-8.

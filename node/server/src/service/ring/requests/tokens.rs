@@ -20,7 +20,7 @@ use crate::service::ring::wire::{RingCall, RingResponse, WriteTokens};
 
 /// How often a token is renewed while writes use it. A busy owner with little memory forgets writes within seconds.
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the other tokens are renewed. They usually stay valid for at least a minute.
+/// How often the other tokens are renewed. They usually stay valid for minutes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(15);
 /// A token that could not be renewed for this long is no longer used.
 const MAX_AGE: Duration = Duration::from_secs(45);
