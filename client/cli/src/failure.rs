@@ -5,20 +5,19 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
 
-use muster_client::api::kv::LOCAL_READ_ADVICE;
+use muster_client::Error;
 use muster_client::api::{ErrorCode, Outcome};
-use muster_client::{Client, Consistency, Error};
 use rustix::process::Signal;
 
 use crate::output::{escape_control_chars, print_to_stderr};
-
-const NO_QUORUM_HINT: &str = "\nNothing was changed. Run `muster doctor` to find the cause.";
 
 /// Why a command failed. The message is empty if the command's output already explains the failure.
 #[derive(Debug)]
 pub(crate) struct Failure {
     status: u8,
     message: String,
+    /// Whether a node has said that the failed read would work as a local read.
+    can_read_locally: bool,
 }
 
 /// The exit status of `muster`. Scripts depend on these numbers.
@@ -38,19 +37,19 @@ pub(crate) enum Status {
 
 impl Failure {
     pub(crate) fn new(status: Status, message: impl Into<String>) -> Self {
-        Self { status: status as u8, message: message.into() }
+        Self::with_status(status as u8, message.into())
     }
 
     /// Creates a failure with an exit status that the user has chosen.
     pub(crate) fn with_status(status: u8, message: String) -> Self {
-        Self { status, message }
+        Self { status, message, can_read_locally: false }
     }
 
     /// Creates a failure with the exit status of a child program. If a signal killed the child, the status is 128 plus
     /// the signal number, as in a shell.
     pub(crate) fn from_exit_status(ended: ExitStatus, message: impl Into<String>) -> Self {
         let status = ended.code().or(ended.signal().map(|signal| 128 + signal)).unwrap_or(1);
-        Self { status: status as u8, message: message.into() }
+        Self::with_status(status as u8, message.into())
     }
 
     /// Creates the failure for a command that was interrupted by `signal`.
@@ -70,8 +69,8 @@ impl Failure {
     }
 
     /// Says how to read without a quorum, if that is what a command with `--consistency` has lacked.
-    pub(crate) fn with_local_read_advice(mut self, client: &Client) -> Self {
-        if client.consistency() == Consistency::Linearizable && self.message.ends_with(NO_QUORUM_HINT) {
+    pub(crate) fn with_local_read_advice(mut self) -> Self {
+        if self.can_read_locally {
             self.message += " To read a node's own copy, which may be stale, add --consistency local.";
         }
         self
@@ -105,7 +104,12 @@ impl From<io::Error> for Failure {
 }
 
 impl From<Error> for Failure {
-    fn from(error: Error) -> Self {
+    fn from(mut error: Error) -> Self {
+        // The library's advice names its own API. Commands that have a flag for local reads give their own.
+        let can_read_locally = match &mut error {
+            Error::Refused { can_read_locally, .. } => std::mem::take(can_read_locally),
+            _ => false,
+        };
         let status = exit_status_for(&error);
         let hint = match status {
             Status::OutcomeUnknown => {
@@ -114,14 +118,13 @@ impl From<Error> for Failure {
             Status::Unavailable if matches!(error, Error::NoResponse { .. }) => {
                 "\nNothing was changed. Specify a running node with --endpoint, or a registry with --registry-address."
             }
-            Status::Unavailable => NO_QUORUM_HINT,
+            Status::Unavailable => "\nNothing was changed. Run `muster doctor` to find the cause.",
             _ if error.code() == Some(ErrorCode::Unauthenticated) => {
                 "\n`muster --help` lists the flags for users and certificates."
             }
             _ => "",
         };
-        // Only some commands have a flag for that, and give their own advice.
-        Self::new(status, format!("{error}{hint}").replace(&format!(". {LOCAL_READ_ADVICE}"), ""))
+        Self { can_read_locally, ..Self::new(status, format!("{error}{hint}")) }
     }
 }
 

@@ -146,28 +146,28 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::Put(put) => put.run(&client()?, output).await,
         Command::Get(get) => {
             let client = connect.build_reading_client(&get.consistency)?;
-            get.run(&client, output).await.map_err(|failure| failure.with_local_read_advice(&client))
+            get.run(&client, output).await.map_err(Failure::with_local_read_advice)
         }
         Command::Increment(increment) => increment.run(&client()?, output).await,
         Command::Del(del) => del.run(&connect, output).await,
         Command::List(list) => {
             let client = connect.build_reading_client(&list.consistency)?;
-            list.run(&client, output).await.map_err(|failure| failure.with_local_read_advice(&client))
+            list.run(&client, output).await.map_err(Failure::with_local_read_advice)
         }
         Command::Watch(watch) => {
             let client = connect.build_reading_client(&watch.consistency)?;
-            watch.run(&client, output).await
+            watch.run(&client, output).await.map_err(Failure::with_local_read_advice)
         }
         Command::History(history) => {
             let client = connect.build_reading_client(&history.consistency)?;
-            history.run(&client, output).await.map_err(|failure| failure.with_local_read_advice(&client))
+            history.run(&client, output).await.map_err(Failure::with_local_read_advice)
         }
         Command::Revert(revert) => revert.run(&client()?, output).await,
         Command::Apply(apply) => apply.run(&connect, output).await,
         Command::Render(render) => render.run(connect, output).await,
         Command::Env(env) => {
             let client = connect.build_reading_client(&env.consistency)?;
-            env.run(&client).await.map_err(|failure| failure.with_local_read_advice(&client))
+            env.run(&client).await.map_err(Failure::with_local_read_advice)
         }
         Command::Txn(txn) => txn.run(&client()?, output).await,
         Command::Lease(lease) => lease.run(&client()?, output).await,

@@ -450,6 +450,7 @@ impl Client {
             outcome: if may_be_applied { Outcome::Unknown } else { Outcome::NotApplied },
             endpoint: node.to_string(),
             retry_after: None,
+            can_read_locally: false,
         };
         AttemptError { unsent: !may_be_applied, cause: Cause::Other, error }
     }

@@ -13,6 +13,8 @@ use super::routing::retry::{self, RetryDecision};
 use crate::api::key::KeyError;
 use crate::api::{ErrorCode, FailureKind, Outcome};
 
+const LOCAL_READ_ADVICE: &str = "; to read the node's own copy, which may be stale, use `Consistency::Local`";
+
 /// Why a call failed.
 ///
 /// # Common errors
@@ -75,7 +77,7 @@ pub enum Error {
         outcome: Outcome,
     },
     /// A node responded with an error.
-    #[error("{message} ({endpoint})")]
+    #[error("{message} ({endpoint}){}", if *can_read_locally { LOCAL_READ_ADVICE } else { "" })]
     Refused {
         /// The machine-readable error code.
         code: ErrorCode,
@@ -87,6 +89,8 @@ pub enum Error {
         endpoint: String,
         /// How long the node asks the client to wait.
         retry_after: Option<Duration>,
+        /// Whether the node could serve this read with [`Consistency::Local`](crate::Consistency::Local).
+        can_read_locally: bool,
     },
     /// No node responded in time.
     #[error("no node responded: {}", format_failed_attempts(tried))]
@@ -264,6 +268,7 @@ mod tests {
             outcome: Outcome::NotApplied,
             endpoint: "http://h:1".to_owned(),
             retry_after: None,
+            can_read_locally: false,
         };
         let said = refused.with_unknown_outcome().to_string();
         assert!(said.starts_with("it is unknown"), "{said}");

@@ -26,12 +26,16 @@ pub struct ErrorDetail {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub oldest_revision: Option<u64>,
+    /// Present if the node could serve this read with `consistency=local`. The text is for people.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, nullable = false))]
+    pub local_read_advice: Option<Box<str>>,
 }
 
 impl ErrorDetail {
     /// An error without further details.
     pub fn new(code: ErrorCode, message: impl Into<String>, outcome: Option<Outcome>) -> Self {
-        Self { code, message: message.into(), outcome, oldest_revision: None }
+        Self { code, message: message.into(), outcome, oldest_revision: None, local_read_advice: None }
     }
 }
 

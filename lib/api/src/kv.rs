@@ -13,10 +13,6 @@ use crate::lease::LeaseId;
 
 const NOT_BASE64: &str = "invalid base64; to send a plain value, use `text` instead of `base64`";
 
-/// The end of the message of a linearizable read that has found no leader.
-#[doc(hidden)]
-pub const LOCAL_READ_ADVICE: &str = "To read the node's own copy, which may be stale, use `consistency=local`";
-
 /// How fresh a read of `/kv` must be.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Consistency {

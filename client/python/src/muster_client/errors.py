@@ -13,7 +13,10 @@ class MusterError(Exception):
         maybe_applied: Whether the failed write may have been applied, or may still be. If so, read the data before
             you repeat the write. It is always false for reads.
         code: The error code of the HTTP API, such as `"no_leader"`, if a server sent one.
+        can_read_locally: Whether the node could serve this read with `consistency="local"`.
     """
+
+    can_read_locally = False
 
     def __init__(self, message: str, *, code: str | None = None, maybe_applied: bool = False) -> None:
         super().__init__(message)

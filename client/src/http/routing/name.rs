@@ -52,6 +52,7 @@ impl Client {
             outcome: Outcome::NotApplied,
             endpoint: node.to_string(),
             retry_after: None,
+            can_read_locally: false,
         };
         let ask = |path: &str| Request {
             cluster: request.cluster,

@@ -71,7 +71,14 @@ mod tests {
     use super::*;
 
     fn refused(code: ErrorCode, outcome: Outcome) -> Error {
-        Error::Refused { code, message: String::new(), outcome, endpoint: String::new(), retry_after: None }
+        Error::Refused {
+            code,
+            message: String::new(),
+            outcome,
+            endpoint: String::new(),
+            retry_after: None,
+            can_read_locally: false,
+        }
     }
 
     #[test]

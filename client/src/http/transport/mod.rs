@@ -585,6 +585,7 @@ impl Response {
             message: error.message,
             outcome: if writes { error.outcome.unwrap_or(otherwise) } else { Outcome::NotApplied },
             retry_after: self.header_number("retry-after").map(Duration::from_secs),
+            can_read_locally: error.local_read_advice.is_some(),
             endpoint: self.endpoint,
         }
     }

@@ -15,15 +15,17 @@ use muster_listener::{TooManyStreams, TooMuchUnread};
 use muster_server::admin::AdminError;
 use muster_server::service::ring::RingError;
 use muster_store::model::auth::users::UserError;
-use muster_store::model::{AccessError, ReadError, Rejection, WriteError};
+use muster_store::model::{AccessError, Freshness, ReadError, Rejection, WriteError};
 
 use super::response;
+use crate::AppState;
 use crate::admission::AdmissionRefusal;
 use crate::gate::Denial;
 use crate::limits::Overloaded;
 
 /// The `Retry-After` value in seconds. One second is enough for an election to finish or a full queue to drain.
 const RETRY_AFTER: HeaderValue = HeaderValue::from_static("1");
+const LOCAL_READ_ADVICE: &str = "to read this node's own copy, which may be stale, use `consistency=local`";
 
 /// The error of a failed call.
 #[derive(Debug)]
@@ -36,6 +38,7 @@ pub(super) struct ApiError {
     /// The value for the `Muster-Revision` response header.
     revision: Option<u64>,
     oldest_revision: Option<u64>,
+    can_read_locally: bool,
     allow: Option<Box<str>>,
     /// The internal cause of the error. It is logged, but never sent to the client.
     cause: Option<Box<str>>,
@@ -51,6 +54,7 @@ impl ApiError {
             current: None,
             revision: None,
             oldest_revision: None,
+            can_read_locally: false,
             allow: None,
             cause: None,
         }
@@ -118,10 +122,12 @@ impl ApiError {
         Self::new(ErrorCode::UnsupportedEncoding, message)
     }
 
-    /// Converts the error of a read that has the parameter `consistency`.
-    pub(super) fn failed_read(error: ReadError) -> Self {
-        let ReadError::NoLeader(why) = error else { return error.into() };
-        Self::new(ErrorCode::NoLeader, format!("{why}. {}", muster_api::kv::LOCAL_READ_ADVICE))
+    /// Converts the error of a read that has the parameter `consistency`, and advises a local read if that would succeed.
+    pub(super) fn failed_read(app: &AppState, freshness: Freshness, error: ReadError) -> Self {
+        let can_read_locally = freshness == Freshness::LINEARIZABLE
+            && matches!(error, ReadError::NoLeader(_) | ReadError::TooStale(_))
+            && app.keyspace.check_serves_reads().is_ok();
+        Self { can_read_locally, ..error.into() }
     }
 
     /// Creates the error for a node that currently knows no leader.
@@ -162,7 +168,9 @@ impl ApiError {
             error!(status = self.code.status(), error:% = cause; "a request failed: {cause}");
         }
         let Self { code, outcome, oldest_revision, .. } = *self;
-        ErrorBody { error: ErrorDetail { code, message: self.message.clone(), outcome, oldest_revision } }
+        let message = self.message.clone();
+        let local_read_advice = self.can_read_locally.then(|| LOCAL_READ_ADVICE.into());
+        ErrorBody { error: ErrorDetail { code, message, outcome, oldest_revision, local_read_advice } }
     }
 
     /// Builds the response and logs the cause.

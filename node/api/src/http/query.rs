@@ -62,6 +62,11 @@ impl<'a> Query<'a> {
         other.remaining.iter().all(|parameter| self.remaining.contains(parameter))
     }
 
+    /// Returns whether the parameter `name` is there, and has not been taken yet.
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.remaining.iter().any(|(given, _)| given == name)
+    }
+
     fn take_bytes(&mut self, name: &'static str) -> Option<Cow<'a, [u8]>> {
         if !self.remaining.is_empty() {
             self.known.push(name);

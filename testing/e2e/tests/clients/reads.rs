@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{select_all, try_join_all};
+use muster_api::ErrorBody;
 use muster_client::{Client, Consistency, Error};
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
@@ -21,16 +22,28 @@ async fn without_a_quorum_only_a_local_read_succeeds_and_the_others_say_so() {
 
     // The harness would make these reads local.
     let http = muster_e2e::http::builder(&Default::default()).build().unwrap();
-    for path in ["/kv/k", "/kv", "/history/k"] {
-        let response = http.get(cluster.nodes[0].url(&format!("{path}?timeout=50ms"))).send().await.unwrap();
-        assert_eq!(response.status(), 503);
-        assert!(response.text().await.unwrap().contains("consistency=local"));
+    let get = async |path: &str| http.get(cluster.nodes[0].url(&format!("{path}&timeout=50ms"))).send().await.unwrap();
+    let advice = async |path: &str| {
+        let response = get(path).await;
+        assert_eq!(response.status(), 503, "{path}");
+        serde_json::from_slice::<ErrorBody>(&response.bytes().await.unwrap()).unwrap().error.local_read_advice
+    };
+    for path in ["/kv/k?", "/kv?", "/history/k?", "/watch?initial=true", "/watch?wait=10ms"] {
+        assert!(advice(path).await.unwrap().contains("consistency=local"), "{path}");
+        assert_eq!(get(&format!("{path}&consistency=local")).await.status(), 200, "{path}");
     }
+    for path in ["/kv/k?revision=99", "/kv/k?max_staleness=1ms"] {
+        assert_eq!(advice(path).await, None, "a local read of {path} fails too");
+    }
+    // Events need no quorum.
+    assert_eq!(get("/watch?start_revision=1&wait=10ms").await.status(), 200);
+    assert_eq!(get("/watch?key=k").await.status(), 200);
     let client = Client::builder().endpoint(cluster.endpoint(0)).timeout(Duration::from_millis(600)).build().unwrap();
-    assert!(client.get("k").await.unwrap_err().to_string().contains("consistency=local"));
+    assert!(client.get("k").await.unwrap_err().to_string().contains("Consistency::Local"));
     assert_eq!(client.get("k").consistency(Consistency::Local).await.unwrap().unwrap().read.leader, None);
     let get = ["-e", &cluster.endpoint(0), "--timeout", "600ms", "get", "k"];
-    assert!(muster(&get).await.exits(5).err.contains("add --consistency local"));
+    let refused = muster(&get).await.exits(5).err;
+    assert!(refused.contains("add --consistency local") && !refused.contains("Consistency::Local"), "{refused}");
     let local = muster(&[&get[..], &["--consistency", "local"]].concat()).await.exits(0);
     assert!(local.out == "v" && local.err.contains("may be stale"), "{}", local.err);
 }

@@ -119,6 +119,13 @@ async fn a_leader_with_a_full_disk_transfers_the_leadership() {
         }
         assert_eq!(read(&cluster, full, "before", "local").await, "new");
     }
+    // A read that needs those writes must not wait for its timeout.
+    for query in ["consistency=linearizable", "min_revision=1000000"] {
+        let call = cluster.http.get(cluster.nodes[full].url(&format!("/kv/before?{query}&timeout=1m")));
+        let error = call.within(Duration::from_secs(10)).expect(503).await.error();
+        assert!(error.message.contains("the disk is full"), "{error:?}");
+        assert_eq!(error.local_read_advice.is_some(), query.starts_with("consistency"), "{error:?}");
+    }
     assert_ne!(cluster.leader().await, full, "the leadership does not move back");
 
     disks[full].empty();

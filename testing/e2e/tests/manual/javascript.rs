@@ -68,7 +68,7 @@ async fn the_examples_survive_a_restart_a_proxys_error_and_a_restore() {
     muster(&["-e", &cluster.endpoint(0), "backup", &backup]).await.exits(0);
 
     cluster.nodes[0].stop().await;
-    wait_for_output(&example, "reconnecting: 502").await;
+    wait_for_output(&example, "may be stale, reconnecting: 502").await;
     wait_for_output(&proxy, "502 for Mozilla").await;
     cluster.start_all().await;
     cluster.client().put("config/color", "green").await.unwrap();

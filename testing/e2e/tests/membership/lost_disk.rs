@@ -52,6 +52,8 @@ async fn a_first_node_without_its_disk_stops_serving_and_can_rejoin() {
         let response = get(&cluster, path).await;
         assert!(response.status == 503 && response.text().contains("muster-node rejoin"), "{path}: {response:?}");
     }
+    let refused = muster(&["-e", &first, "--timeout", "600ms", "get", "k"]).await.exits(5).err;
+    assert!(!refused.contains("--consistency local"), "a local read fails too: {refused}");
     let doctor = muster(&["-e", &first, "doctor"]).await.exits(1).out;
     assert!(
         doctor.contains("critical") && doctor.contains("second cluster") && !doctor.contains("recover"),

@@ -15,7 +15,6 @@ Invariants:
 
 import logging
 import math
-import re
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -404,12 +403,9 @@ class Call:
         if error is None:
             reasons = "; ".join(self._silent_nodes.values()) or "the timeout left no time for an attempt"
             error = UnavailableError(f"no node responded: {reasons}")
-        is_linearizable = self._request.query.get("consistency") == "linearizable"
-        if is_linearizable and error.code in ("no_leader", "timeout"):
-            # The node's own advice has the spelling of HTTP, and a cache cannot follow it.
-            reason = re.sub(r"\. To read the node's own copy[^(]*`", "", str(error))
-            advice = '; to read a node\'s own copy, which may be stale, pass consistency="local"'
-            error.args = (reason if self._request.in_background else reason + advice,)
+        # A background task, such as a cache, cannot follow the advice.
+        if error.can_read_locally and not self._request.in_background:
+            error.args = (f'{error}; to read the node\'s own copy, which may be stale, pass consistency="local"',)
         # These are definite, because the cluster responds to a retry with the outcome of the first attempt.
         if isinstance(error, ConditionFailedError | CompactedError) or error.code == "invalid_value":
             return error

@@ -228,4 +228,6 @@ def error_from_json(detail: Json, endpoint: str, *, writes: bool) -> MusterError
     if "oldest_revision" in detail and outcome != "unknown":
         return errors.CompactedError(message, oldest_revision=int(detail["oldest_revision"]))
     is_unknown = outcome == "unknown" if outcome else code in ("internal", "timeout")
-    return _ERROR_CLASSES.get(code, errors.RefusedError)(message, code=code, maybe_applied=writes and is_unknown)
+    error = _ERROR_CLASSES.get(code, errors.RefusedError)(message, code=code, maybe_applied=writes and is_unknown)
+    error.can_read_locally = "local_read_advice" in detail
+    return error

@@ -50,7 +50,7 @@ pub(super) async fn get_key_history(
         .keyspace
         .list_key_versions(key.clone(), revision, limit, freshness, timeout)
         .await
-        .map_err(ApiError::failed_read)?;
+        .map_err(|error| ApiError::failed_read(app, freshness, error))?;
     drop(permit);
     allow()?;
     let (versions, more) = &reading.data;

@@ -86,7 +86,8 @@ pub(in crate::http) async fn get_key(
         }
         (_, None) => {
             let _permit = acquire_revision_wait_permit(app, request, freshness)?;
-            app.keyspace.get(key.as_bytes(), revision, freshness, timeout).await.map_err(ApiError::failed_read)?
+            let reading = app.keyspace.get(key.as_bytes(), revision, freshness, timeout).await;
+            reading.map_err(|error| ApiError::failed_read(app, freshness, error))?
         }
     };
     allow()?;
@@ -126,8 +127,8 @@ async fn long_poll_key(
     app.keyspace.catch_up_to_revision(conditions.newest_client_revision(), Instant::now() + timeout).await?;
     let mut is_over = false;
     loop {
-        let reading =
-            app.keyspace.get(key.as_bytes(), None, freshness, timeout).await.map_err(ApiError::failed_read)?;
+        let reading = app.keyspace.get(key.as_bytes(), None, freshness, timeout).await;
+        let reading = reading.map_err(|error| ApiError::failed_read(app, freshness, error))?;
         if is_over || !conditions.matches_client_copy(reading.data.as_ref().map(|found| found.modify_revision)) {
             return Ok(reading);
         }
@@ -292,13 +293,10 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
     }
     let permit = acquire_revision_wait_permit(app, request, freshness)?;
     let reading = match delimiter.clone() {
-        Some(delimiter) => app
-            .keyspace
-            .list_level(wanted, delimiter.into(), freshness, timeout)
-            .await
-            .map_err(ApiError::failed_read)?,
-        None => app.keyspace.list(wanted, freshness, timeout).await.map_err(ApiError::failed_read)?,
+        Some(delimiter) => app.keyspace.list_level(wanted, delimiter.into(), freshness, timeout).await,
+        None => app.keyspace.list(wanted, freshness, timeout).await,
     };
+    let reading = reading.map_err(|error| ApiError::failed_read(app, freshness, error))?;
     drop(permit);
     allow()?;
     // Check the memory budget before encoding the page as JSON, because encoding is much more expensive than reading.

@@ -76,6 +76,9 @@ const RESET_ID: &str = "reset";
 ///
 /// With `initial=true`, the stream begins with `reset`, a `put` for each current key, and `synced`. It repeats those
 /// instead of sending `compacted`, and if it cannot resume after `Last-Event-ID`. Its ids are opaque.
+///
+/// Initial values and a long poll without events are linearizable, so they fail without a quorum, unless the request
+/// has `consistency=local`.
 #[cfg_attr(test, utoipa::path(
     get, path = "/watch", tag = "kv", operation_id = "watch",
     params(
@@ -124,7 +127,9 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     let is_mirror = query.take_bool("initial")?;
     let from = query.take_number("start_revision")?;
     let every = query.take_wait_duration("progress")?.unwrap_or(DEFAULT_PROGRESS);
-    let freshness = query.take_freshness(Consistency::Local)?;
+    let has_consistency = query.contains("consistency");
+    // Only initial values claim to be current. Events are true on any node, however late they arrive.
+    let freshness = query.take_freshness(if is_mirror { Consistency::Linearizable } else { Consistency::Local })?;
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
     if every < MIN_PROGRESS {
@@ -143,7 +148,8 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     app.gate.check_read_access(&caller, &keys)?;
     let watch_permit = app.load_limits.admit_watch(caller.address, &keys);
     let watch_permit = watch_permit.map_err(|message| ApiError::new(ErrorCode::Overloaded, message))?;
-    let mut watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
+    let watcher = app.keyspace.watch(keys, from, freshness, timeout).await;
+    let mut watcher = watcher.map_err(|error| ApiError::failed_read(app, freshness, error))?;
     drop(permit);
     if let Some(from) = from.filter(|from| from.saturating_sub(1) > app.keyspace.revision()) {
         reject_future_revision(app, request, from - 1, began + timeout).await?;
@@ -151,7 +157,8 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     if let Some(wait) = wait {
         let keys = watcher.keys().clone();
         let allow = || app.gate.check_token_and_read_access(&caller, &keys);
-        let poll = long_poll_events(app, request, watcher, with_previous, began + wait);
+        let confirm_within = (freshness.linearizable || !has_consistency).then_some(timeout);
+        let poll = long_poll_events(app, request, watcher, with_previous, began + wait, confirm_within);
         let polled = app.gate.run_while_logged_in(&caller, allow, poll).await?;
         allow()?;
         return polled;
@@ -165,6 +172,7 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
         _permit: watch_permit,
         is_mirror,
         phase,
+        freshness,
         timeout,
         leaderless_since: None,
         app: app.clone(),
@@ -254,32 +262,44 @@ fn revision_after_last_event_id(request: &HttpRequest) -> Result<Option<u64>, Ap
     }
 }
 
-/// Serves a long poll: waits for events and responds with whole revisions.
+/// Serves a long poll: waits for events and responds with whole revisions. With `confirm_within`, a quorum has that long
+/// to confirm an empty response, because a node that is cut off sees no events either.
 async fn long_poll_events(
     app: &AppState,
     request: &HttpRequest,
     mut watcher: Watcher,
     with_previous: bool,
-    until: Instant,
+    mut until: Instant,
+    mut confirm_within: Option<Duration>,
 ) -> Result<HttpResponse, ApiError> {
     let _permit = begin_long_wait(app, request)?;
     let mut events = Vec::<json::Event>::new();
     let mut bytes = 0;
-    let latest = app.keyspace.revision();
+    let mut latest = app.keyspace.revision();
     loop {
         let progress = watcher.delivered_revision();
         // Choose the deadline for the next read. If a revision is only partly read, there is no deadline. If the
         // watcher is still catching up on past events, allow some extra time, even if `wait` is zero. Otherwise stop
         // when `wait` ends.
-        let until = match events.last().map(json::Event::revision) {
+        let deadline = match events.last().map(json::Event::revision) {
             Some(last) if last > progress => None,
             None if progress < latest && Instant::now() < until + CATCH_UP_TIMEOUT => Some(until + CATCH_UP_TIMEOUT),
             None if Instant::now() < until => Some(until),
-            _ => return long_poll_response(app, request, Events { next: progress + 1, events }),
+            _ => {
+                let Some(timeout) = confirm_within.take().filter(|_| events.is_empty()) else {
+                    return long_poll_response(app, request, Events { next: progress + 1, events });
+                };
+                let confirmed = app.keyspace.ensure_linearizable(Instant::now() + timeout).await;
+                confirmed.map_err(|error| ApiError::failed_read(app, Freshness::LINEARIZABLE, error))?;
+                // Read the events that this node has just caught up with.
+                latest = app.keyspace.revision();
+                until = Instant::now();
+                continue;
+            }
         };
         let next = tokio::select! {
             next = watcher.next_batch_or_empty() => next?,
-            () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => Vec::new(),
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => Vec::new(),
             stopping = app.keyspace.wait_until_closed() => return Err(stopping.into()),
         };
         // Collect the events, stopping at a revision boundary once the response is large enough.
@@ -324,6 +344,8 @@ struct SseStream {
     /// Whether the client has asked for `initial` values.
     is_mirror: bool,
     phase: Phase,
+    /// How fresh a mirror's initial values must be.
+    freshness: Freshness,
     /// How long a mirror waits for a page of initial values, or for a leader.
     timeout: Duration,
     /// When the first of the latest `progress` events without a leader was sent.
@@ -344,24 +366,29 @@ enum Phase {
 impl SseStream {
     async fn next_message(&mut self) -> Result<MessageParts, ApiError> {
         let message = match &self.phase {
-            Phase::Reset => return self.reset().await,
+            Phase::Reset => return Ok(self.reset()),
             Phase::Values { revision, after } => self.next_values(*revision, after.clone()).await,
             Phase::Events => self.next_events_or_progress().await,
         };
         match message {
-            Err(error) if self.is_mirror && error.status() == StatusCode::GONE => self.reset().await,
+            Err(error) if self.is_mirror && error.status() == StatusCode::GONE => self.start_over().await,
             message => message,
         }
     }
 
-    /// Starts over at the latest revision, and tells the client to empty its mirror.
-    async fn reset(&mut self) -> Result<MessageParts, ApiError> {
+    /// Starts a mirror over at the latest revision.
+    async fn start_over(&mut self) -> Result<MessageParts, ApiError> {
         let keys = self.watcher.keys().clone();
-        self.watcher = self.app.keyspace.watch(keys, None, Freshness::default(), self.timeout).await?;
+        self.watcher = self.app.keyspace.watch(keys, None, self.freshness, self.timeout).await?;
+        Ok(self.reset())
+    }
+
+    /// Tells the client to empty its mirror. The values that follow are those at the start of the watcher.
+    fn reset(&mut self) -> MessageParts {
         let revision = self.watcher.delivered_revision();
         self.phase = Phase::Values { revision, after: None };
         let parts = [self.encode_progress("reset", revision), format!("id: {RESET_ID}\n\n").into()];
-        Ok(self.app.event_budget.assemble_message(self.client, &parts))
+        self.app.event_budget.assemble_message(self.client, &parts)
     }
 
     async fn next_values(&mut self, revision: u64, after: Option<Bytes>) -> Result<MessageParts, ApiError> {

@@ -92,5 +92,5 @@ fn describe_lost_contact(cache: &Cache) -> Option<String> {
     let is_stale = cache.snapshot().is_none_or(|snapshot| snapshot.is_stale());
     let cause = cache.error().map(|error| error.to_string());
     let cause = cause.or(is_stale.then(|| "the cluster is unreachable, or has no leader".to_owned()))?;
-    Some(format!("the files stay as they are: {cause}"))
+    Some(format!("the files stay as they are, and may be stale: {cause}"))
 }

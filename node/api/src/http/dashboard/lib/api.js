@@ -27,7 +27,7 @@ export async function request(path, options) {
     });
   }
   // The dashboard matters most during an outage, so it reads the node's own copy, and says if that may be stale.
-  if (!options?.method && /^\/(kv|history)\b/.test(path)) {
+  if (!options?.method && /^\/(kv|history|watch)\b/.test(path)) {
     path += `${path.includes("?") ? "&" : "?"}consistency=local`;
   }
   // With this header, the node notices if a proxy has turned the path into that of another key, or dropped the query.

@@ -37,6 +37,7 @@ class Watch {
       this.#showStatus("good", "Watching");
     });
     this.#source.addEventListener("error", (message) => this.#handleError(message));
+    this.#source.addEventListener("progress", (message) => this.#handleProgress(message));
     this.#source.addEventListener("put", (message) => this.#handleChange(message));
     this.#source.addEventListener("delete", (message) => this.#handleChange(message));
     this.#source.addEventListener("compacted", () => this.stop("critical", "Stopped: the next events were compacted."));
@@ -45,6 +46,14 @@ class Watch {
   stop(tone, reason) {
     this.#source.close();
     this.#showStatus(tone, reason);
+  }
+
+  #handleProgress(message) {
+    if (parseJson(message.data).leader) {
+      this.#showStatus("good", "Watching");
+    } else {
+      this.#showStatus("warning", "This node has no leader, so changes may be missing.");
+    }
   }
 
   #handleChange(message) {
