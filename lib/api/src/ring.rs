@@ -61,7 +61,8 @@ pub struct RingKeys {
     /// The `start_after` of the next page; `null` on the last page.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<String>,
-    /// Whether a quorum of each slot's owners responded. If so, the page reflects all earlier quorum writes.
+    /// Whether a quorum of each slot's owners responded. If so, the page reflects all earlier quorum writes. It can
+    /// be `false` only with `partial=true`.
     pub complete: bool,
     /// The slots for which no quorum of owners responded. The page may lack their keys, or list deleted ones.
     /// `/cluster/ring?key=K` returns the slot of a key.

@@ -263,14 +263,15 @@ impl Record {
         Ok(dot)
     }
 
-    /// Whether the newest version has a value, so that a read would find the key.
-    pub fn has_live_value(&self) -> bool {
-        self.versions.first().is_some_and(|latest| latest.value.is_some())
+    /// Returns the newest version that has a value, which is the one that a read shows. A newer deletion does not hide
+    /// it, because the client that deleted the key had not seen this value.
+    pub fn newest_live_version(&self) -> Option<&Version> {
+        self.versions.iter().find(|version| version.value.is_some())
     }
 
-    /// Whether all versions of the record are deletions.
-    pub fn is_deleted(&self) -> bool {
-        self.versions.iter().all(|version| version.value.is_none())
+    /// Whether any version has a value, so that a read would find the key.
+    pub fn has_live_value(&self) -> bool {
+        self.newest_live_version().is_some()
     }
 
     /// Returns the timestamp since which the key has been deleted, or `None` if any version still has a value.
@@ -305,9 +306,7 @@ impl Record {
         then < horizon && self.versions.iter().any(is_old)
     }
 
-    /// Removes tombstones older than `horizon`, so that a deleted key counts as never written. As an exception, if the
-    /// newest version is a tombstone and an older sibling still has a value, all tombstones are kept. Removing them
-    /// would make that value visible again.
+    /// Removes tombstones older than `horizon`, so that a deleted key counts as never written.
     pub fn remove_old_tombstones(&mut self, horizon: u64) {
         let is_old = |version: &Version| version.deleted_at().is_some_and(|deleted| deleted < horizon);
         if self.has_live_value() {
@@ -444,25 +443,15 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_beside_a_value_is_kept() {
+    fn a_delete_hides_no_value_that_it_has_not_seen() {
         let none = Some(VersionVector::default());
         let value = Some(Bytes::from_static(b"red"));
         let mut record = Record::default();
         record.apply_write(Write { value, ..write(1, 1, none.clone()) }).unwrap();
         record.apply_write(write(2, 2, none)).unwrap();
-        assert!(!record.has_live_value());
-        let before = record.clone();
+        assert_eq!(record.newest_live_version().map(|version| version.write), Some(1));
         record.remove_old_tombstones(u64::MAX);
-        assert_eq!(record, before);
-        // A later value hides the older one as well.
-        record
-            .apply_write(Write {
-                value: Some(Bytes::from_static(b"blue")),
-                ..write(3, 3, Some(VersionVector::default()))
-            })
-            .unwrap();
-        record.remove_old_tombstones(u64::MAX);
-        assert_eq!(record.versions().iter().map(|version| version.write).collect::<Vec<_>>(), [3, 1]);
+        assert_eq!(record.versions().iter().map(|version| version.write).collect::<Vec<_>>(), [1]);
     }
 
     #[test]
@@ -477,12 +466,9 @@ mod tests {
         let mut refreshed = record.clone();
         refreshed.apply_write(put(3, None)).unwrap();
         record.expire_values(101);
+        assert_eq!(record.newest_live_version().map(|version| version.write), Some(1));
         record.remove_old_tombstones(150);
-        assert_eq!(
-            (record.has_live_value(), record.next_expiry()),
-            (false, Some(200)),
-            "the older sibling stays hidden"
-        );
+        assert_eq!((record.versions().len(), record.next_expiry()), (1, Some(200)));
         record.expire_values(201);
         refreshed.merge(&record);
         assert!(refreshed.has_live_value());

@@ -158,7 +158,7 @@ impl World {
         }
         self.check()?;
         let Replica { record, model, .. } = &self.owners[0].copy;
-        let expected = if model.is_deleted() { &Record::default() } else { record };
+        let expected = if model.has_live_value() { record } else { &Record::default() };
         let wrong = self.owners.iter().find(|owner| owner.copy.record != *expected);
         wrong.map_or(Ok(()), |owner| Err(format!("{:?} remains instead of {expected:?}", owner.copy)))
     }

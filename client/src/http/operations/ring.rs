@@ -11,14 +11,13 @@ use reqwest::{Method, StatusCode};
 use uuid::Uuid;
 
 use super::write::{CallFuture, WriteBuilder};
-#[cfg(doc)]
-use crate::api::ErrorCode;
 use crate::api::lease::MIN_TTL;
 use crate::api::quantity::Span;
 use crate::api::ring::{ForgetRequest, KeyOwners, Ring, RingKeys, Siblings};
-use crate::api::{Key, header};
+use crate::api::{ErrorCode, Key, Outcome, header};
 use crate::http::client::Client;
 use crate::http::error::Error;
+use crate::http::routing::routes::Destination;
 use crate::http::transport::target::{RequestTarget, append_query_param};
 use crate::http::transport::{Request, Response, ServerKind};
 
@@ -207,7 +206,7 @@ impl RingClient {
     /// Writes a key. The value can be any bytes. It replaces all current values, unless there is a
     /// [context](RingWrite::context).
     ///
-    /// If a node does not respond, the client retries. The key's owners deduplicate the write for a minute.
+    /// If a node does not respond, the client retries. The key's owners deduplicate the write for ten minutes.
     ///
     /// # Errors
     /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`, or the content type is malformed.
@@ -237,13 +236,50 @@ impl RingClient {
     /// pass [`RingKeys::next`].
     ///
     /// # Errors
-    /// [`ErrorCode::BadRequest`] if the prefix is longer than a key, and the [common errors](Error#common-errors).
-    /// Unavailable owners do not cause an error: see [`RingKeys::complete`].
+    /// - [`ErrorCode::TooFewCopies`] if a part of the ring has no quorum. [`Self::partial_keys`] lists the rest.
+    /// - [`ErrorCode::BadRequest`] if the prefix is longer than a key.
+    /// - The [common errors](Error#common-errors).
     pub async fn keys(&self, prefix: impl Into<String>, start_after: Option<&str>) -> Result<RingKeys, Error> {
+        let response = self.send_listing(&prefix.into(), start_after, false).await?;
+        let endpoint = response.endpoint.clone();
+        let page: RingKeys = response.into_json()?;
+        if page.complete {
+            return Ok(page);
+        }
+        // A node of release 5.0 returns a partial page unasked.
+        Err(Error::Refused {
+            code: ErrorCode::TooFewCopies,
+            message: "too few owners of some of the ring's slots responded".to_owned(),
+            outcome: Outcome::NotApplied,
+            endpoint,
+            retry_after: None,
+            can_read_locally: false,
+        })
+    }
+
+    /// Like [`Self::keys`], but returns a page even if a part of the ring has no quorum. Unless the page is
+    /// [complete](RingKeys::complete), it may omit keys or include deleted ones.
+    ///
+    /// # Errors
+    /// [`ErrorCode::BadRequest`] if the prefix is longer than a key, and the [common errors](Error#common-errors).
+    pub async fn partial_keys(&self, prefix: impl Into<String>, start_after: Option<&str>) -> Result<RingKeys, Error> {
+        let prefix = prefix.into();
+        match self.send_listing(&prefix, start_after, true).await.and_then(Response::into_json) {
+            // A node of release 5.0 rejects the parameter, and does not need it.
+            Err(error) if error.code() == Some(ErrorCode::BadRequest) => {
+                self.send_listing(&prefix, start_after, false).await?.into_json()
+            }
+            page => page,
+        }
+    }
+
+    async fn send_listing(&self, prefix: &str, start_after: Option<&str>, partial: bool) -> Result<Response, Error> {
         let target = RequestTarget::new("/d")
-            .with_query("prefix", prefix.into())
-            .with_optional_query("start_after", start_after);
-        self.client.get_json(&target.into_string()).await
+            .with_query("prefix", prefix)
+            .with_optional_query("start_after", start_after)
+            .with_optional_query("partial", partial.then_some(true));
+        let request = Request { waits_for_quorum: false, ..Request::get(target.into_string()) };
+        self.client.send_with_retries(&request, Destination::Any, None).await
     }
 
     /// Returns the ring's layout: how many slots each node owns, and how many slots are moving.
@@ -526,6 +562,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_node_that_lacks_the_parameter_gives_a_partial_page_only_on_request() {
+        let node = StandIn::start(|request| match request.target.contains("partial") {
+            true => error(400, "bad_request", "null"),
+            false => ring(200, 1, r#"{"keys":["a"],"next":null,"complete":false,"missing_slots":[7]}"#),
+        })
+        .await;
+        let client = client(&node).await;
+        assert_eq!(client.keys("", None).await.unwrap_err().code(), Some(ErrorCode::TooFewCopies));
+        assert_eq!(client.partial_keys("", None).await.unwrap().keys, ["a"]);
+    }
+
+    #[tokio::test]
     async fn a_delete_rejects_the_options_of_a_value() {
         let node = StandIn::start(|_| ring(200, 1, "{}")).await;
         let client = client(&node).await;
@@ -546,6 +594,6 @@ mod tests {
     async fn a_node_without_a_ring_has_no_absent_key() {
         let node = StandIn::start(|_| error(404, "not_found", "null")).await;
         let failed = client(&node).await.get("k").await.unwrap_err();
-        assert_eq!(failed.code(), Some(crate::api::ErrorCode::NotFound));
+        assert_eq!(failed.code(), Some(ErrorCode::NotFound));
     }
 }

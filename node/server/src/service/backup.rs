@@ -244,9 +244,8 @@ impl BackupWriter {
     }
 }
 
-/// Converts a record for the backup, or returns `None` if the key is deleted. A tombstone that is concurrent with a
-/// value is kept, because reads may report the key as deleted when that tombstone is the newer version. Expired values
-/// are kept too, so that a wrong clock cannot drop data from a backup.
+/// Converts a record for the backup, or returns `None` if the key is deleted. Expired values are kept, so that a wrong
+/// clock cannot drop data from a backup.
 pub(crate) fn to_backup_record(key: Bytes, record: Record) -> Option<RingRecord> {
     let sibling = |Version { value, metadata, .. }| RingSibling {
         value,
@@ -254,7 +253,7 @@ pub(crate) fn to_backup_record(key: Bytes, record: Record) -> Option<RingRecord>
         expires_ms: metadata.expires.map(timestamp_to_millis),
     };
     let siblings = record.versions().iter().rev().cloned().map(sibling).collect();
-    (!record.is_deleted()).then_some(RingRecord { key, siblings })
+    record.has_live_value().then_some(RingRecord { key, siblings })
 }
 
 /// Encodes `record` as one length-prefixed frame of a backup, and appends the frame to `into`.

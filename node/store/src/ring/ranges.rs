@@ -8,7 +8,7 @@ use muster_ring_core::{HashRange, Record};
 
 use super::rows::{LIVE_KEY, LiveKeyEntry, live_key_row_name, row_range_for_hashes};
 use super::{HashBounds, MergeQueue, RingKey, RingStore, StoreShared};
-use crate::engine::Snapshot;
+use crate::engine::{Rows, Snapshot};
 use crate::error::StateError;
 use crate::values::Stub;
 
@@ -109,8 +109,8 @@ impl RingStore {
         self.scanner.run(scan).await
     }
 
-    /// Lists up to `limit` keys that start with `prefix` and sort after `after`, in order. Skips keys whose value has
-    /// expired at the timestamp `now`, and keys whose hash `owns` rejects. Also returns whether more keys follow.
+    /// Lists up to `limit` keys that start with `prefix` and sort after `after`, in order. Skips keys whose values have
+    /// all expired at the timestamp `now`, and keys whose hash `owns` rejects. Also returns whether more keys follow.
     ///
     /// # Errors
     /// When the disk fails.
@@ -135,13 +135,13 @@ impl RingStore {
                 if !row.starts_with(&first) {
                     break;
                 }
-                let is_wanted =
-                    |LiveKeyEntry { hash, expires }| owns(hash) && expires.is_none_or(|expires| expires >= now);
-                if LiveKeyEntry::decode(&listing).is_some_and(is_wanted) {
+                let key = row.get(1..).unwrap_or_default();
+                let Some(entry) = LiveKeyEntry::decode(&listing).filter(|entry| owns(entry.hash)) else { continue };
+                if shared.is_key_live(key, entry, now)? {
                     if keys.len() == limit {
                         return Ok((keys, true));
                     }
-                    keys.push(Bytes::copy_from_slice(row.get(1..).unwrap_or_default()));
+                    keys.push(Bytes::copy_from_slice(key));
                 }
             }
             Ok((keys, false))
@@ -203,6 +203,19 @@ impl RingStore {
 }
 
 impl StoreShared {
+    /// Returns whether a key in the index of live keys has a value at the timestamp `now`.
+    fn is_key_live(&self, key: &[u8], entry: LiveKeyEntry, now: u64) -> Result<bool, StateError> {
+        if entry.expires.is_none_or(|expires| expires >= now) {
+            return Ok(true);
+        }
+        if !entry.has_older_value {
+            return Ok(false);
+        }
+        let mut record = self.get(&RingKey::new(entry.hash, key))?;
+        record.expire_values(now);
+        Ok(record.has_live_value())
+    }
+
     fn snapshot_range(&self, waiting: &MergeQueue, range: HashRange) -> Result<RangeSnapshot, StateError> {
         let in_range =
             waiting.records.iter().filter(|(key, _)| HashRange::containing(key.hash(), range.count) == range);
@@ -219,14 +232,29 @@ impl StoreShared {
         for row in snapshot.range(&first[..]..&end[..]) {
             let (key, value) = row?;
             let key = RingKey(Bytes::copy_from_slice(&key));
-            let digest = match Stub::parse(&value) {
-                Some(stub) => u64::from_le_bytes(self.decode_row(stub.summary)?),
-                None => key.record_digest(&self.decode_row(&value)?),
+            let (digest, may_have_siblings) = match Stub::parse(&value) {
+                Some(stub) => (u64::from_le_bytes(self.decode_row(stub.summary)?), true),
+                None => {
+                    let record: Record = self.decode_row(&value)?;
+                    (key.record_digest(&record), record.versions().len() > 1)
+                }
             };
+            if may_have_siblings && snapshot.get(&live_key_row_name(key.key()))?.is_none() {
+                self.index_key_if_live(&key)?;
+            }
             versions.insert(key, digest);
         }
         versions.extend(pending);
         Ok(versions)
+    }
+
+    /// Adds a key to the index of live keys, if it has a value. Release 5.0 left out the keys whose newest sibling is a
+    /// deletion. The scan after each start finds them, also if that release has run again in between.
+    fn index_key_if_live(&self, key: &RingKey) -> Result<(), StateError> {
+        let _alone = self.committing.lock();
+        let Some(entry) = LiveKeyEntry::from_record(key, &self.get(key)?) else { return Ok(()) };
+        let rows = Rows::from([(live_key_row_name(key.key()), Some(entry.encode()))]);
+        self.generation.engine()?.commit_without_log_entry(&rows)
     }
 }
 

@@ -70,27 +70,30 @@ pub(super) fn timestamp_index_row_name(list: u8, timestamp: u64, key: &[u8]) -> 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LiveKeyEntry {
     pub(super) hash: u64,
-    /// The timestamp at which the key's latest value expires, or `None` if it has no TTL.
+    /// The timestamp at which the key's latest value expires, or `None` if it has no TTL. It is 0 if the latest
+    /// version is a deletion.
     pub(super) expires: Option<u64>,
+    /// Whether an older sibling has a value. After `expires`, only the record then tells whether the key is live.
+    pub(super) has_older_value: bool,
 }
 
 impl LiveKeyEntry {
     /// Returns the index entry for `key`, or `None` if `record` has no live value.
     pub(super) fn from_record(key: &RingKey, record: &Record) -> Option<Self> {
-        let latest = record.versions().first()?;
-        if !record.has_live_value() {
-            return None;
-        }
-        Some(Self { hash: key.hash(), expires: latest.metadata.expires })
+        let (latest, older) = record.versions().split_first()?;
+        let expires = if latest.value.is_some() { latest.metadata.expires } else { Some(0) };
+        let has_older_value = older.iter().any(|version| version.value.is_some());
+        record.has_live_value().then_some(Self { hash: key.hash(), expires, has_older_value })
     }
 
     pub(super) fn encode(self) -> Bytes {
-        [self.hash].into_iter().chain(self.expires).flat_map(u64::to_be_bytes).collect()
+        let older_value = (self.expires.is_some() && self.has_older_value).then_some(1);
+        [self.hash].into_iter().chain(self.expires).chain(older_value).flat_map(u64::to_be_bytes).collect()
     }
 
     pub(super) fn decode(row: &[u8]) -> Option<Self> {
         let mut numbers = row.as_chunks().0.iter().copied().map(u64::from_be_bytes);
-        Some(Self { hash: numbers.next()?, expires: numbers.next() })
+        Some(Self { hash: numbers.next()?, expires: numbers.next(), has_older_value: numbers.next().is_some() })
     }
 }
 

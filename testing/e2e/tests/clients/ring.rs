@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use muster_api::ring::{KeyOwners, Repair, Ring, Siblings};
+use muster_api::ErrorCode;
+use muster_api::ring::{KeyOwners, Repair, Ring, RingKeys, Siblings};
 use muster_client::{Client, RingContext, RingEntry};
 use muster_e2e::cli::run;
 use muster_e2e::cluster::SOON;
@@ -158,7 +159,28 @@ async fn a_complete_list_has_the_writes_that_an_owner_missed() {
     assert_eq!(Vec::from_iter(listed.await.out.lines()), Vec::from_iter(keys("new")));
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
-    list(&cluster).await.exits(5);
+    assert!(list(&cluster).await.exits(5).out.contains("new"), "it prints the keys that it has found");
+    assert_eq!(cluster.http.get(at(&cluster, 2, "/d")).expect(503).await.error().code, ErrorCode::TooFewCopies);
+    let partial: RingKeys = cluster.http.get(at(&cluster, 2, "/d?partial=true")).ok().await.json();
+    assert!(!partial.complete && !partial.missing_slots.is_empty(), "{partial:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delete_with_an_old_context_hides_no_value() {
+    let cluster = Cluster::start(1).await;
+    let ring = cluster.client().ring();
+    let read = ring.put("cart", "milk").await.unwrap().context;
+    ring.put("cart", "bread").context(&read).await.unwrap();
+    ring.delete("cart").context(&read).await.unwrap();
+    let cart = ring.get("cart").await.unwrap();
+    assert_eq!((cart.value.as_deref(), cart.siblings), (Some(&b"bread"[..]), 2));
+    assert_eq!(ring.keys("", None).await.unwrap().keys, ["cart"]);
+    let export = run("muster", &["export", "--ring", "--endpoint", &cluster.endpoint(0)], b"").await.exits(0);
+    assert!(export.out.contains(r#"{"key":"cart","text":"bread"}"#), "{export:?}");
+
+    ring.delete("cart").context(&cart.context).await.unwrap();
+    assert_eq!(ring.get("cart").await.unwrap().value, None);
+    assert_eq!(ring.keys("", None).await.unwrap().keys, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -336,7 +336,7 @@ async fn print_keys(ring: &RingClient, prefix: &str, format: Format) -> Result<(
     let mut after = None::<String>;
     let mut is_complete = true;
     loop {
-        let page = ring.keys(prefix, after.as_deref()).await?;
+        let page = ring.partial_keys(prefix, after.as_deref()).await?;
         is_complete &= page.complete;
         for key in page.keys {
             match format {

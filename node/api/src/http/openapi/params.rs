@@ -72,8 +72,8 @@ pub(crate) struct Session {
 #[into_params(parameter_in = Query)]
 pub(crate) struct Freshness {
     /// `linearizable`: the read includes every write that was acknowledged before it. `local`: the node responds from its
-    /// own copy, even without a quorum. The default is `linearizable`, except for a watch and with `min_revision`,
-    /// `max_staleness` or `revision`.
+    /// own copy, even without a quorum. The default is `linearizable`, except for the start of a watch without
+    /// `initial`, and with `min_revision`, `max_staleness` or `revision`.
     #[param(inline)]
     consistency: Option<Consistency>,
     /// The maximum age of the returned data. If the node cannot guarantee this bound, it performs a linearizable read.
@@ -143,6 +143,8 @@ pub(crate) struct RingListing {
     /// The maximum number of keys.
     #[param(minimum = 1, maximum = 1000, default = 100)]
     limit: Option<u64>,
+    /// Return a page even if some slots have no quorum. Its `complete` is then `false`.
+    partial: Option<bool>,
 }
 
 #[derive(IntoParams)]

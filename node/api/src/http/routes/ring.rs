@@ -68,10 +68,12 @@ pub(super) async fn get_ring_key(
     let found =
         app.ring_queue.execute(&app.ring, RingRequest { key: key.clone(), change: None, consistency, timeout }).await?;
     parse_and_authorize_key(app, request, raw_key, Access::Read)?;
-    let latest = found.record.versions().first().map(|latest| latest.dot);
-    let context = found.record.encode_client_context(&key, |version| wants_all || Some(version.dot) == latest);
-    let mut response = match found.record.versions() {
-        versions if wants_all && !found.record.is_deleted() => {
+    let versions = found.record.versions();
+    let latest = found.record.newest_live_version();
+    let is_shown = |version: &Version| wants_all || latest.is_some_and(|latest| latest.dot == version.dot);
+    let context = found.record.encode_client_context(&key, is_shown);
+    let mut response = match latest {
+        Some(_) if wants_all => {
             // Check the budget before copying and base64-encoding the values.
             let values = versions.iter().filter_map(|version| version.value.as_ref());
             app.response_budget.check_capacity(request.peer_addr(), values.map(Bytes::len).sum::<usize>() / 3 * 4)?;
@@ -82,10 +84,10 @@ pub(super) async fn get_ring_key(
             };
             response::charge_to_memory_budget(response, request, &app.response_budget)?
         }
-        [Version { value: Some(value), metadata: Metadata { content_type, .. }, .. }, siblings @ ..] => {
+        Some(Version { value: Some(value), metadata: Metadata { content_type, .. }, .. }) => {
             // A key's concurrent values (siblings) share one buffer. Copy the value, so that a slow client does not
             // keep that whole buffer alive.
-            let value = if siblings.is_empty() { value.clone() } else { Bytes::copy_from_slice(value) };
+            let value = if versions.len() == 1 { value.clone() } else { Bytes::copy_from_slice(value) };
             let content_type = display_type(request, &value, content_type.as_deref().map(str::as_bytes));
             let mut response = HttpResponse::Ok().body(app.response_budget.try_build_body(request.peer_addr(), value)?);
             set_value_headers(response.headers_mut(), content_type);
@@ -139,6 +141,8 @@ fn build_multipart_siblings_response(versions: &[Version]) -> HttpResponse {
 }
 
 /// List keys of the ring.
+///
+/// It fails with 503 unless a quorum of each slot's owners responds.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/d", tag = "ring", operation_id = "listRingKeys",
     params(params::RingListing),
@@ -156,10 +160,18 @@ pub(super) async fn list_ring_keys(app: &AppState, request: &HttpRequest) -> Res
     let allow = || app.gate.check_key_access(&caller(request), Access::Read, KeyspaceKind::Ring, wanted);
     allow()?;
     let after = query.take_ring_key("start_after")?.map(Bytes::from);
+    let allows_partial = query.take_bool("partial")?;
     query.reject_unknown_parameters()?;
     let KeyPage { keys, next, slots_without_quorum: missing } =
         app.ring_queue.list(app.ring.list_keys(prefix.clone(), after, limit)).await?;
     allow()?;
+    if !missing.is_empty() && !allows_partial {
+        let message = format!(
+            "too few owners of {} of the ring's slots responded, so the listing could omit keys or include deleted ones",
+            missing.len()
+        );
+        return Err(ApiError::new(ErrorCode::TooFewCopies, message));
+    }
     let text = |key: Bytes| String::from_utf8_lossy(&key).into_owned();
     let response = response::ok_json(&RingKeys {
         keys: keys.into_iter().map(text).collect(),

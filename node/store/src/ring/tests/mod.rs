@@ -105,6 +105,39 @@ async fn deletes_are_forgotten_behind_the_horizon() {
 }
 
 #[tokio::test]
+async fn a_key_is_listed_while_any_sibling_has_a_value() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let listed = async |store: &RingStore, now| store.list_keys(b"", None, 9, now, |_| true).await.unwrap().0;
+    let sibling = |id, value, expires| {
+        let metadata = Metadata { content_type: None, expires };
+        Write { seen: CausalContext::empty(), metadata, ..write(id, 1, value) }
+    };
+    let large = "v".repeat(1_000);
+    let cases = [("deleted", "v", None), ("expiring", "v", Some("newer")), ("large", large.as_str(), None)];
+    for (key, older, newer) in cases {
+        let mut record = Record::default();
+        record.apply_write(sibling(1, Some(older), Some(200))).unwrap();
+        record.apply_write(sibling(2, newer, newer.map(|_| 100))).unwrap();
+        store.merge(RingKey::new(0, key.as_bytes()), &record).unwrap().await.unwrap();
+    }
+    let all = cases.map(|(key, ..)| key);
+    assert_eq!(listed(&store, 200).await, all);
+    assert_eq!(listed(&store, 201).await, [""; 0]);
+    store.expire_values(101).await.unwrap();
+    assert_eq!(listed(&store, 200).await, all);
+
+    // Release 5.0 has not indexed such keys.
+    let rows = all.map(|key| (live_key_row_name(key.as_bytes()), None));
+    store.shared.generation.engine().unwrap().commit_without_log_entry(&rows.into()).unwrap();
+    store.close().await;
+    let store = open(dir.path());
+    assert_eq!(listed(&store, 200).await, [""; 0]);
+    store.range_digest(HashRange::containing(0, MIN_RANGES)).await.unwrap();
+    assert_eq!(listed(&store, 200).await, all);
+}
+
+#[tokio::test]
 async fn an_expired_value_goes_without_a_change_of_the_digest() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());

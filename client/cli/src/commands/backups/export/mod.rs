@@ -114,12 +114,8 @@ impl Export {
         let clock = ClusterClock::fetch(client).await?;
         let mut after = None;
         loop {
-            let page = client.ring().keys(prefix, after.as_deref()).await?;
-            if !page.complete {
-                let message =
-                    "the export is incomplete, because a part of the ring is unavailable; see `muster doctor`";
-                return Err(Failure::new(Status::Unavailable, message));
-            }
+            let page = client.ring().keys(prefix, after.as_deref()).await;
+            let page = page.map_err(|error| Failure::from(error).with_context("the export is incomplete"))?;
             let mut reads =
                 stream::iter(page.keys).map(|key| client.ring().get(key).siblings()).buffered(MAX_CONCURRENT);
             while let Some(siblings) = reads.try_next().await? {
@@ -143,8 +139,9 @@ async fn fetch_lease_expiry(client: &Client, lease: LeaseId, clock: ClusterClock
 }
 
 /// Converts the siblings of a ring key into an export line. Returns `None` if the key was deleted after it was listed.
-fn line_from_siblings(latest_first: Vec<RingEntry>, clock: ClusterClock) -> Option<KeyLine> {
-    let key = Key::from(&latest_first.iter().find(|entry| entry.value.is_some())?.key);
+fn line_from_siblings(mut latest_first: Vec<RingEntry>, clock: ClusterClock) -> Option<KeyLine> {
+    latest_first.retain(|entry| entry.value.is_some());
+    let key = Key::from(&latest_first.first()?.key);
     let content = |RingEntry { value, content_type, ttl, .. }| ExportedValue {
         value: value.map(Value),
         content_type,

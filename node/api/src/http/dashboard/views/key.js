@@ -62,7 +62,8 @@ function historySection(key, { events, next }) {
 
 async function loadRingKey(key) {
   const { context, siblings } = await requestSiblings(key);
-  const [latest, ...others] = siblings;
+  const latest = siblings.find((sibling) => !sibling.deleted);
+  const others = siblings.filter((sibling) => sibling !== latest);
   const loadedAt = performance.now();
   // A write to the ring always sets a new TTL, so pass on what is left of the old one.
   const expiry = () => ({

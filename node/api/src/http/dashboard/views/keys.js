@@ -123,7 +123,7 @@ async function listRingEntries(prefix, after) {
 
 export async function listKeys(keyspace, query) {
   if (keyspace === "ring") {
-    return requestJson(withQuery("/d", query));
+    return requestJson(withQuery("/d", { ...query, partial: true }));
   }
   const { items, next } = await requestJson(withQuery("/kv", { ...query, keys_only: true }));
   return { keys: items.map((item) => item.key), next, complete: true };
