@@ -38,6 +38,8 @@ scenarios! {
     apply_knows_a_checkout,
     diffs_and_errors_hide_nothing,
     env_passes_usable_values_and_no_credentials,
+    files_may_have_a_byte_order_mark,
+    apply_refuses_what_render_would,
     render_shares_a_directory,
     render_refuses_a_link,
     #[ignore = "needs Linux and root"]

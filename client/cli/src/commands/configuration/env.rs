@@ -11,7 +11,7 @@ use muster_client::api::Key;
 use muster_client::{Client, Entry};
 
 use super::{PrefixContents, directory_prefix_parser};
-use crate::commands::configuration::trim_single_line;
+use crate::commands::configuration::value_as_text;
 use crate::connect::ConsistencyArgs;
 use crate::failure::{Failure, Status};
 use crate::output;
@@ -54,7 +54,8 @@ pub(crate) struct Env {
     #[arg(long, value_name = "NAME_PREFIX", value_parser = parse_name_prefix, group = "variables")]
     all: Option<String>,
 
-    /// Keep the final newline of a single-line value. Editors and `echo` add one, so it is removed by default
+    /// Keep a byte order mark, and the final newline of a single-line value. Editors add them, so they are removed by
+    /// default
     #[arg(long)]
     keep_newline: bool,
 
@@ -80,9 +81,9 @@ impl Env {
             }
         }
         for (name, entry) in self.select_variables(&contents)? {
-            let value = if self.keep_newline { &entry.value[..] } else { trim_single_line(&entry.value) };
+            let value = if self.keep_newline { entry.value.to_vec() } else { value_as_text(&entry.value) };
             if !value.contains(&0) && name.len() + "=".len() + value.len() <= MAX_VARIABLE_BYTES {
-                command.env(name, OsStr::from_bytes(value));
+                command.env(name, OsStr::from_bytes(&value));
                 continue;
             }
             let problem = format!("cannot set {name}: the value of {:?} has a NUL byte or exceeds 128KiB", entry.key);

@@ -11,6 +11,11 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use muster_client::api::Key;
 use muster_client::api::kv::MAX_PAGE;
 use muster_client::{Client, Consistency, Entry, Error, ListBuilder};
+use muster_common::text;
+
+/// The most parts that the path of a rendered file may have. Each directory takes a block on every machine, but only two
+/// bytes of a key.
+const MAX_PATH_DEPTH: usize = 16;
 
 /// The keys with a prefix at one revision.
 struct PrefixContents {
@@ -49,10 +54,27 @@ impl PrefixContents {
     }
 }
 
-/// Removes the line ending of a single line. Longer texts keep theirs, because formats such as SSH keys need it.
-pub(crate) fn trim_single_line(value: &[u8]) -> &[u8] {
+/// Returns a value as a program expects it in a variable or a template: without a byte order mark, and without the line
+/// ending of a single line. Longer texts keep theirs, because formats such as SSH keys need it.
+pub(crate) fn value_as_text(value: &[u8]) -> Vec<u8> {
+    let decoded = text::decode(value);
+    let value = decoded.as_ref().map_or(value, |text| text.as_bytes());
     let line = value.strip_suffix(b"\r\n").or(value.strip_suffix(b"\n"));
-    line.filter(|line| !line.contains(&b'\n')).unwrap_or(value)
+    line.filter(|line| !line.contains(&b'\n')).unwrap_or(value).to_vec()
+}
+
+/// Checks that `render` can write a key with this name, which excludes the prefix, as a file.
+fn check_file_name(name: &[u8]) -> Result<(), String> {
+    let parts = name.split(|byte| *byte == b'/');
+    if name.contains(&0) || parts.clone().any(|part| matches!(part, b"" | b"." | b"..")) {
+        Err("is not a valid path: it has a NUL byte, or a part that is empty, `.` or `..`".to_owned())
+    } else if parts.count() > MAX_PATH_DEPTH {
+        Err(format!("is a path of more than {MAX_PATH_DEPTH} parts"))
+    } else if name.starts_with(b"..") {
+        Err("has a reserved name, which begins with two dots".to_owned())
+    } else {
+        Ok(())
+    }
 }
 
 /// Parses a prefix that ends with a slash. Without one, `app` would also cover the keys of `app-dev`.

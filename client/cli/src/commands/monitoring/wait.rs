@@ -13,7 +13,7 @@ use muster_client::{Client, Consistency};
 use muster_common::flags;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::commands::configuration::trim_single_line;
+use crate::commands::configuration::value_as_text;
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::node;
@@ -199,7 +199,7 @@ impl Condition {
             Self::Key(key, wanted) => match client.get(key).consistency(Consistency::Linearizable).await? {
                 Some(entry) => {
                     let holds = wanted.as_ref().is_none_or(|wanted| {
-                        [&entry.value[..], trim_single_line(&entry.value)].contains(&wanted.as_bytes())
+                        [&entry.value[..], &value_as_text(&entry.value)].contains(&wanted.as_bytes())
                     });
                     (holds, format!("the value of {key} is {}", output::format_value_preview(&entry.value)))
                 }

@@ -12,7 +12,7 @@ use glob::{MatchOptions, Pattern, PatternError};
 use muster_client::Entry;
 
 use super::git::IgnoredFiles;
-use crate::commands::configuration::PrefixContents;
+use crate::commands::configuration::{PrefixContents, check_file_name};
 use crate::failure::{Failure, Status};
 use crate::output;
 
@@ -32,6 +32,10 @@ pub(super) struct Filter {
     /// Also apply the files that Git ignores
     #[arg(long)]
     include_ignored: bool,
+
+    /// Also apply the files whose names `muster render` refuses, which stops it for the whole prefix
+    #[arg(long)]
+    allow_any_name: bool,
 }
 
 /// The contents of a directory. All paths are relative to it.
@@ -64,6 +68,15 @@ impl Source {
                 }
                 Found::Directory(children) => pending.extend(children.into_iter().filter(|it| !source.excludes(it))),
                 Found::File(content) => {
+                    if !filter.allow_any_name
+                        && let Err(why) = check_file_name(name.as_os_str().as_bytes())
+                    {
+                        let message = format!(
+                            "{name:?} {why}, so `muster render` would refuse the prefix; nothing was changed. Rename \
+                             the file, --exclude it, or add --allow-any-name"
+                        );
+                        return Err(Failure::new(Status::Failed, message));
+                    }
                     bytes += content.len();
                     source.files.insert(name.as_os_str().as_bytes().to_vec(), content.into());
                 }

@@ -11,6 +11,7 @@ mod content;
 mod directory;
 mod follower;
 mod handle;
+mod template;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -26,9 +27,9 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use self::access::Access;
-use self::content::Templates;
 use self::directory::{Directory, Files};
 use self::follower::Follower;
+use self::template::Templates;
 use super::{PrefixContents, directory_prefix_parser};
 use crate::child::{self, Grace, KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
 use crate::connect::ConnectOptions;
