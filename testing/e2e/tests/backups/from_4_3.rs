@@ -97,17 +97,18 @@ async fn the_backup_the_exports_the_secret_and_the_profile_work() {
     let password = format!("--ca {} --user ann:hunter2", fixture("profile/ca.pem"));
     run_as(&password, "put config/color green").await.exits(0);
 
-    // An export is the same as before, with its content types and times of expiry, and can be imported.
-    for (file, export, delete) in [
-        ("export.jsonl", "export config/", "del --prefix config/"),
-        ("ring-export.jsonl", "export --ring", "ring del cart"),
-    ] {
+    // Exports are imported whole, with their content types and times of expiry.
+    for delete in ["del --prefix config/", "ring del cart", "ring del session"] {
         root(delete).await.exits(0);
+    }
+    let kv =
+        [r#"{"key":"config/color","text":"blue"}"#, r#"{"key":"config/page","text":"<p>","content_type":"text/html"}"#];
+    let ring = [r#"{"key":"cart","text":"apples"}"#, r#"{"key":"session","text":"open","expires_ms":"#];
+    for (file, export, lines) in [("export.jsonl", "export config/", kv), ("ring-export.jsonl", "export --ring", ring)]
+    {
         root(&format!("import {}", fixture(file))).await.exits(0);
         let exported = root(export).await.exits(0).out;
-        let expected = fs::read_to_string(fixture(file)).unwrap();
-        assert_eq!(Vec::from_iter(exported.lines().take(2)), Vec::from_iter(expected.lines().take(2)));
-        assert_eq!(exported.lines().count(), expected.lines().count());
+        assert!(exported.lines().count() == 4 && lines.iter().all(|line| exported.contains(line)), "{exported}");
     }
 }
 

@@ -93,7 +93,7 @@ async fn a_large_revert_does_not_push_its_source_out() {
     let url = cluster.endpoint(0);
     // The delete takes about 20 MiB of history, and so does the revert.
     client.admin().set_config("history_size", "30MiB").await.unwrap();
-    let line = |number| format!("{{\"key\":\"k/{number}\",\"value\":\"{number:0160}\"}}\n");
+    let line = |number| format!("{{\"key\":\"k/{number}\",\"text\":\"{number:0120}\"}}\n");
     muster_reading(&["-e", &url, "import", "-"], (0..100_000).map(line).collect::<String>().as_bytes()).await.exits(0);
     let before = muster(&["-e", &url, "export"]).await.exits(0).out;
     let target = (client.delete_prefix("k/").await.unwrap().revision - 1).to_string();
@@ -134,10 +134,33 @@ async fn an_export_moves_a_prefix_of_either_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_import_reads_a_listing_and_refuses_to_guess() {
+    let cluster = Cluster::start_empty().await;
+    let (client, url) = (cluster.client(), cluster.endpoint(0));
+    let import =
+        async |flags: &[&str], file: &[u8]| muster_reading(&[&["-e", &url, "import", "-"], flags].concat(), file).await;
+    client.put("p/binary", [0, 255]).await.unwrap();
+    client.put("p/leased", "x").ttl(Duration::from_secs(600)).await.unwrap();
+    let listing = muster(&["-e", &url, "list", "p/", "-o", "json"]).await.exits(0).out;
+    client.delete_prefix("p/").await.unwrap();
+    assert!(import(&[], listing.as_bytes()).await.exits(0).err.contains("skipped 1 key"));
+    assert_eq!(client.get("p/binary").await.unwrap().unwrap().value, [0, 255][..]);
+    assert!(client.get("p/leased").await.unwrap().is_none());
+
+    let bare = br#"{"key":"mode","value":"prod"}"#;
+    assert!(import(&[], bare).await.exits(1).err.contains("--base64"));
+    assert!(client.get("mode").await.unwrap().is_none());
+    import(&["--base64"], bare).await.exits(0);
+    assert_eq!(client.get("mode").await.unwrap().unwrap().value, b"\xa6\xba\x1d"[..]);
+    let snapshot = [&[0; 16][..], b"\xed\xda\x0c\xed"].concat();
+    assert!(import(&[], &snapshot).await.exits(1).err.contains("snapshot of etcd; use `muster restore`"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_import_with_an_invalid_value_writes_nothing() {
     let cluster = Plan::new(1).args(&["--max-value-size", "1KiB"]).start().await;
     let url = cluster.endpoint(0);
-    let line = |key: &str, value: &str, rest: &str| format!("{{\"key\":\"p/{key}\",\"value\":\"{value}\"{rest}}}\n");
+    let line = |key: &str, value: &str, rest: &str| format!("{{\"key\":\"p/{key}\",\"text\":\"{value}\"{rest}}}\n");
     let valid: String = (0..200).map(|number| line(&number.to_string(), "AAAA", "")).collect();
     let too_large = line("large", &"A".repeat(2_000), "");
     let invalid_type = line("typed", "", r#","content_type":"é""#);
@@ -171,7 +194,7 @@ async fn an_import_with_an_invalid_value_writes_nothing() {
 async fn the_last_line_of_a_key_wins_an_import() {
     let cluster = Cluster::start_empty().await;
     let url = cluster.endpoint(0);
-    let line = |number, value| format!("{{\"key\":\"p/{number}\",\"value\":\"{value}\"}}\n");
+    let line = |number, value| format!("{{\"key\":\"p/{number}\",\"text\":\"{value}\"}}\n");
     let file: String = (0..200).flat_map(|number| [line(number, "old1"), line(number, "new1")]).collect();
     for flags in [&[][..], &["--ring"]] {
         muster_reading(&[&["-e", &url, "import", "-"], flags].concat(), file.as_bytes()).await.exits(0);

@@ -369,5 +369,5 @@ async fn the_keys_of_ring_files_can_be_exported_without_their_node() {
     cluster.nodes[reader].start().await;
     muster(&["-e", &cluster.endpoint(reader), "wait", "leader"]).await.exits(0);
     let exported = muster(&["-e", &cluster.endpoint(reader), "export", "--ring"]).await.exits(0).out;
-    assert!(exported.contains(r#"{"key":"last-copy","value":"a2VwdA=="}"#), "{exported}");
+    assert!(exported.contains(r#"{"key":"last-copy","text":"kept"}"#), "{exported}");
 }

@@ -81,6 +81,24 @@ async fn undo() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux, jq, the ports 8290 to 8292 and `testing/e2e/programs/install consul`"]
+async fn from_consul() {
+    let start = r#"```console
+$ consul agent -dev -bind 127.0.0.1 -client 127.0.0.1 -hcl 'disable_update_check = true' -http-port 8290 \
+      -server-port 8291 -serf-lan-port 8292 -serf-wan-port=-1 -dns-port=-1 -grpc-port=-1 > consul.log 2>&1 &
+$ while kill -0 $! && ! consul lock locks/job true > /dev/null 2>&1; do sleep 0.1; done
+$ consul lock locks/job 'touch locked; exec sleep 600' > /dev/null 2>&1 &
+$ while kill -0 $! && test ! -e locked; do sleep 0.1; done
+$ (consul kv put shop/ && consul kv put shop/color blue && consul kv put -flags 42 legacy 1) > /dev/null
+$ consul kv put shop/size 7 > /dev/null
+```
+"#;
+    let cluster = Cluster::start_empty().await;
+    let page = read_page("operations/from-consul", "");
+    run_text(&format!("{start}{page}"), &cluster.endpoint(0), &[("CONSUL_HTTP_ADDR", "127.0.0.1:8290")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux and the ports 8170 and 8171"]
 async fn backup() {
     run("backup", &Cluster::start_empty().await.endpoint(0)).await;

@@ -260,12 +260,19 @@ impl Verify {
     }
 }
 
-/// Returns whether a regular file has the magic number of etcd's database, which follows the first page's header.
 fn is_etcd_snapshot(path: &Path) -> bool {
-    let mut start = [0; 20];
+    let mut start = [0; MAGIC_BYTES];
     path.is_file()
         && File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok()
-        && start.ends_with(&0xED0C_DAED_u32.to_le_bytes())
+        && has_etcd_magic(&start)
+}
+
+/// How many bytes at the start of a file tell whether it is a backup or a snapshot of etcd.
+pub(crate) const MAGIC_BYTES: usize = 20;
+
+/// Looks for the magic number of etcd's database, which follows the first page's header.
+pub(crate) fn has_etcd_magic(start: &[u8]) -> bool {
+    start.get(16..MAGIC_BYTES) == Some(&0xED0C_DAED_u32.to_le_bytes())
 }
 
 /// Verifies a whole backup and returns its summary.

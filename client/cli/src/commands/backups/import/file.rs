@@ -1,19 +1,19 @@
-//! `muster import FILE`: writes the keys of an export, or the ring of a backup. It checks the whole file before its
-//! first write.
+//! `muster import FILE`: writes the keys of a file. It checks the whole file before its first write.
 //!
 //! The client does not know the nodes' limit on the value size. So the import writes the largest value first: if that
 //! value is too large, the import fails before it has written other keys.
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, BufReader, Seek};
+use std::io::{self, Read, Seek, Write};
 use std::path::Path;
+use std::sync::mpsc;
+use std::{iter, mem, thread};
 
 use futures_util::TryStreamExt;
 use futures_util::stream::FuturesUnordered;
-use muster_client::api::Key;
-use muster_client::api::backup::{END, RingRecord, RingSibling, read_frame, read_header};
-use muster_client::api::kv::{Value, checked_content_type};
+use muster_client::api::backup::read_header;
+use muster_client::api::kv::Value;
 use muster_client::api::quantity::Span;
 use muster_client::api::txn::Put;
 use muster_client::api::users::KeyspaceKind;
@@ -21,29 +21,39 @@ use muster_client::{Client, Error, RingContext};
 use muster_common::progress::Progress;
 use serde_json::json;
 
+use super::formats::{self, EachKey, ReadOptions, Summary};
 use crate::batch::{Batch, KeyWrite};
 use crate::commands::backups::backup;
 use crate::commands::backups::export::MAX_CONCURRENT;
 use crate::commands::backups::export::clock::ClusterClock;
-use crate::commands::backups::export::lines::{ExportedValue, KeyLine, LineReader};
+use crate::commands::backups::export::lines::KeyLine;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
 const INCOMPLETE: &str = "the import is incomplete, and can be repeated";
 
+/// The thread that parses the file passes on this many keys at a time, or fewer once they have this many bytes.
+const CHUNK_KEYS: usize = 256;
+const CHUNK_BYTES: usize = 1 << 20;
+
 type KeyLines = Box<dyn Iterator<Item = io::Result<KeyLine>>>;
 
-/// An opened export or backup. The file is seekable, so its keys can be read several times.
+/// An opened file of keys, which is read twice: to validate it, and to write its keys.
 struct ImportFile {
+    /// The input from its start, for the first reading.
+    source: Box<dyn Read>,
+    /// The file itself, or else a temporary file to which `source` copies all that it yields.
     file: File,
     is_backup: bool,
-    keyspace: KeyspaceKind,
+    options: ReadOptions,
 }
+
+/// Copies a stream to a file while it is read, so that invalid input is refused before it fills the disk.
+struct Tee<R>(R, File);
 
 /// The contents of an import file that has passed validation.
 struct ValidatedImport {
-    keyspace: KeyspaceKind,
-    keys: u64,
+    summary: Summary,
     /// The line with the largest value.
     largest: Option<KeyLine>,
     /// The remaining lines. They exclude `largest`, and any earlier lines for the same key, which would otherwise
@@ -51,14 +61,19 @@ struct ValidatedImport {
     rest: KeyLines,
 }
 
-/// Imports the file at `path`. If `to_ring` is set, the keys go to the ring, whichever keyspace they were exported
-/// from.
-pub(super) async fn import_file(client: &Client, path: &Path, to_ring: bool, format: Format) -> Result<(), Failure> {
+/// Imports the file at `path`.
+pub(super) async fn import_file(
+    client: &Client,
+    path: &Path,
+    options: ReadOptions,
+    format: Format,
+) -> Result<(), Failure> {
     // Validate the whole file before writing anything.
     let refused = |error| Failure::from_file_error(path, &error).with_context("nothing was written");
-    let source = open_import_file(path, to_ring).map_err(refused)?;
+    let source = ImportFile::open(path, options).map_err(refused)?;
     let clock = ClusterClock::fetch(client).await?;
-    let ValidatedImport { keyspace, keys, largest, rest } = source.validate(clock).map_err(refused)?;
+    let ValidatedImport { summary, largest, rest } = source.validate(clock).map_err(refused)?;
+    let Summary { keyspace, keys, skipped, flagged } = summary;
 
     // Write the largest value first, so that a size limit stops the import early.
     let mut progress = Progress::for_keys("importing", Some(keys));
@@ -82,8 +97,19 @@ pub(super) async fn import_file(client: &Client, path: &Path, to_ring: bool, for
     written.map_err(|failure| failure.with_context(INCOMPLETE))?;
 
     let imported = (keys as usize).saturating_sub(expired);
+    if flagged > 0 {
+        let flagged = output::format_count(flagged, "key", "keys");
+        output::print_to_stderr(&format!("dropped the flags of {flagged}, because Muster has no flags"));
+    }
+    if skipped > 0 {
+        let skipped = output::format_count(skipped, "key", "keys");
+        output::print_to_stderr(&format!(
+            "skipped {skipped} with a lease or a lock, because the copy would never expire"
+        ));
+    }
     if format == Format::Json {
-        return Ok(output::print_json(&json!({ "imported": imported, "expired": expired, "keyspace": keyspace }))?);
+        let counts = json!({ "imported": imported, "expired": expired, "skipped": skipped, "keyspace": keyspace });
+        return Ok(output::print_json(&counts)?);
     }
     let imported = output::format_count(imported, "key", "keys");
     let name = if keyspace == KeyspaceKind::Ring { "the ring" } else { "/kv" };
@@ -91,113 +117,100 @@ pub(super) async fn import_file(client: &Client, path: &Path, to_ring: bool, for
     Ok(output::print_line(&format!("imported {imported} into {name}{remark}"))?)
 }
 
-fn open_import_file(path: &Path, to_ring: bool) -> io::Result<ImportFile> {
-    let mut file = if path == "-" { copy_to_temp_file(io::stdin()) } else { File::open(path) }?;
-    if !file.metadata()?.is_file() {
-        file = copy_to_temp_file(file)?;
-    }
-    let is_backup = read_header(&mut file)?;
-    file.rewind()?;
-    let keyspace = match (is_backup, to_ring) {
-        (false, false) => LineReader::new(BufReader::new(&file))?.keyspace.unwrap_or_default(),
-        (false, true) => KeyspaceKind::Ring,
-        (true, false) => {
+impl ImportFile {
+    fn open(path: &Path, options: ReadOptions) -> io::Result<Self> {
+        let copied = |stream: Box<dyn Read>| {
+            let file = tempfile::tempfile().map_err(temp_file_error)?;
+            io::Result::Ok((Box::new(Tee(stream, file.try_clone()?)) as Box<dyn Read>, file))
+        };
+        let (mut source, file) = match (path != "-").then(|| File::open(path)).transpose()? {
+            Some(file) if file.metadata()?.is_file() => (Box::new(file.try_clone()?) as _, file),
+            Some(pipe) => copied(Box::new(pipe))?,
+            None => copied(Box::new(io::stdin()))?,
+        };
+        let mut start = Vec::new();
+        source.by_ref().take(backup::MAGIC_BYTES as u64).read_to_end(&mut start)?;
+        if backup::has_etcd_magic(&start) {
+            return Err(io::Error::other("the file is a snapshot of etcd; use `muster restore`"));
+        }
+        let is_backup = read_header(&mut &start[..])?;
+        if is_backup && !options.to_ring {
             return Err(io::Error::other(
                 "the file is a backup, not an export; use `muster restore`, or add --ring to import only its ring",
             ));
         }
-        (true, true) => match backup::verify_backup(&file)?.ring_keys {
-            Some(_) => KeyspaceKind::Ring,
-            None => {
+        Ok(Self { source: Box::new(io::Cursor::new(start).chain(source)), file, is_backup, options })
+    }
+
+    fn validate(self, clock: ClusterClock) -> io::Result<ValidatedImport> {
+        let Self { mut source, mut file, is_backup, options } = self;
+        let read = if is_backup { formats::read_backup } else { formats::read_json };
+        if is_backup {
+            if backup::verify_backup(source)?.ring_keys.is_none() {
                 return Err(io::Error::other("the backup contains no ring data; to restore /kv, use `muster restore`"));
             }
-        },
-    };
-    Ok(ImportFile { file, is_backup, keyspace })
-}
-
-/// Copies a stream into a temporary file.
-fn copy_to_temp_file(stream: impl io::Read) -> io::Result<File> {
-    let no_file =
-        |error| io::Error::other(format!("failed to create a temporary file for the input: {error}; set TMPDIR"));
-    let mut file = tempfile::tempfile().map_err(no_file)?;
-    io::copy(&mut Progress::wrap_stream("receiving", None, stream), &mut file)?;
-    file.rewind().map(|()| file)
-}
-
-impl ImportFile {
-    fn validate(self, clock: ClusterClock) -> io::Result<ValidatedImport> {
-        let mut progress = Progress::for_keys("checking", None);
-        let mut keys = 0;
-        let mut largest = None;
-        let mut largest_number = 0;
-        for line in self.read_lines_from_start()? {
-            let line = line?;
-            keys += 1;
-            progress.advance(1);
-            let invalid = |why| io::Error::other(format!("entry {keys} of the file is invalid: {why}"));
-            validate_key_line(&line, self.keyspace).map_err(invalid)?;
-            if largest_value_size(&line, clock)
-                > largest.as_ref().map_or(0, |largest| largest_value_size(largest, clock))
-            {
-                largest = Some(line);
-                largest_number = keys;
-            }
+            file.rewind()?;
+            source = Box::new(file.try_clone()?);
         }
+        let mut progress = Progress::for_keys("checking", None);
+        let (mut number, mut largest, mut largest_number, mut largest_size) = (0_u64, None, 0, 0);
+        let summary = read(&mut source, options, &mut |line| {
+            number += 1;
+            progress.advance(1);
+            let size = largest_value_size(&line, clock);
+            if size > largest_size {
+                (largest, largest_number, largest_size) = (Some(line), number, size);
+            }
+            Ok(())
+        })?;
+
+        file.rewind()?;
+        let lines = read_in_background(move |each| read(&mut file, options, each))?;
         let largest_key = largest.as_ref().map(|line| line.key.clone());
-        let rest = (1..).zip(self.read_lines_from_start()?).filter_map(move |(number, line)| match line {
+        let rest = (1..).zip(lines).filter_map(move |(number, line)| match line {
             Ok(line) if number <= largest_number && Some(&line.key) == largest_key.as_ref() => None,
             line => Some(line),
         });
-        Ok(ValidatedImport { keyspace: self.keyspace, keys, largest, rest: Box::new(rest) })
+        Ok(ValidatedImport { summary, largest, rest: Box::new(rest) })
     }
+}
 
-    /// Returns an iterator over the file's keys from the start. All iterators share one file position, so only the
-    /// newest may be used.
-    fn read_lines_from_start(&self) -> io::Result<KeyLines> {
-        let mut file = BufReader::new(self.file.try_clone()?);
-        file.rewind()?;
-        if !self.is_backup {
-            let mut reader = LineReader::new(file)?;
-            return Ok(Box::new(std::iter::from_fn(move || reader.next_key().transpose())));
-        }
-        read_header(&mut file)?;
-        while read_frame(&mut file)? != END {}
-        let mut next = move || {
-            let record: Option<RingRecord> = postcard::from_bytes(&read_frame(&mut file)?).map_err(io::Error::other)?;
-            Ok(record.map(line_from_ring_record))
-        };
-        Ok(Box::new(std::iter::from_fn(move || next().transpose())))
+impl<R: Read> Read for Tee<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.0.read(buffer)?;
+        self.1.write_all(&buffer[..length]).map_err(temp_file_error).map(|()| length)
     }
+}
+
+fn temp_file_error(error: io::Error) -> io::Error {
+    io::Error::other(format!("failed to copy the input to a temporary file: {error}; set TMPDIR"))
+}
+
+/// Turns a reader that calls back into an iterator. The reader waits while one chunk is queued.
+fn read_in_background(read: impl FnOnce(EachKey<'_>) -> io::Result<Summary> + Send + 'static) -> io::Result<KeyLines> {
+    let (chunks, received) = mpsc::sync_channel(1);
+    let reader = thread::Builder::new().spawn(move || {
+        let send = |chunk| chunks.send(chunk).map_err(|_| io::Error::other("the import has stopped"));
+        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        read(&mut |line| {
+            bytes += line.values().flat_map(|content| &content.value).map(|value| value.0.len()).sum::<usize>();
+            chunk.push(line);
+            if chunk.len() == CHUNK_KEYS || bytes >= CHUNK_BYTES {
+                bytes = 0;
+                send(mem::take(&mut chunk))?;
+            }
+            Ok(())
+        })?;
+        send(chunk)
+    })?;
+    let outcome = iter::once_with(|| reader.join().unwrap_or_else(|_| Err(io::Error::other("the reader has failed"))));
+    Ok(Box::new(received.into_iter().flatten().map(Ok).chain(outcome.filter_map(Result::err).map(Err))))
 }
 
 /// Returns the size in bytes of the largest unexpired value in `line`.
 fn largest_value_size(line: &KeyLine, clock: ClusterClock) -> usize {
     let written = line.values().filter(|content| !content.has_expired(clock));
     written.filter_map(|content| Some(content.value.as_ref()?.0.len())).max().unwrap_or(0)
-}
-
-fn validate_key_line(line: &KeyLine, keyspace: KeyspaceKind) -> Result<(), Box<dyn std::error::Error>> {
-    let key = Key::stored(&line.key)?;
-    for content_type in line.values().filter_map(|content| content.content_type.as_ref()) {
-        checked_content_type(content_type.as_bytes())?;
-    }
-    match keyspace {
-        _ if line.latest.value.is_none() && line.siblings.is_empty() => Err("missing field `value`".into()),
-        KeyspaceKind::Kv if !line.siblings.is_empty() => Err("/kv cannot store siblings; add --ring".into()),
-        KeyspaceKind::Kv => Ok(()),
-        KeyspaceKind::Ring => Ok(Key::new(key)?.to_str().map(drop)?),
-    }
-}
-
-fn line_from_ring_record(RingRecord { key, siblings }: RingRecord) -> KeyLine {
-    let content = |RingSibling { value, content_type, expires_ms }| ExportedValue {
-        value: value.map(Value),
-        content_type,
-        expires_ms,
-    };
-    let mut siblings: Vec<ExportedValue> = siblings.into_iter().map(content).collect();
-    KeyLine { key: key.into(), latest: siblings.pop().unwrap_or_default(), siblings }
 }
 
 async fn write_to_keyspace(

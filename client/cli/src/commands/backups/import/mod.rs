@@ -1,4 +1,4 @@
-//! `muster import`. The `file` module imports a file. The other modules import from a running etcd cluster:
+//! `muster import`. The modules `file`, `formats` and `json` import a file. The others import from a running etcd cluster:
 //!
 //! ```text
 //! raise the revision ──> copy the keys at one revision ──> apply the events after it ──> compare both stores
@@ -7,6 +7,8 @@
 //! The import uses etcd's API for both etcd and Muster, because only that API lets a client choose lease ids.
 
 mod file;
+mod formats;
+mod json;
 mod leases;
 mod store;
 mod writes;
@@ -17,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use formats::ReadOptions;
 use futures_util::FutureExt;
 use leases::LeaseCopier;
 use muster_client::{Credentials, Source};
@@ -49,7 +52,8 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Import keys from a file or from a running etcd cluster
 ///
-/// Imported keys overwrite existing keys of the same name. A corrupt file is rejected before anything is written.
+/// Imported keys overwrite existing keys of the same name. A corrupt file is rejected before anything is written. Only
+/// an export says when a key expires, so keys with a lease and Consul's locks are skipped in the other formats.
 ///
 /// With --follow, it applies each change of etcd until you stop it. To switch over, stop etcd's clients, press ctrl-C,
 /// wait for the exit status 0, and start the clients with Muster's addresses. Users are not copied; `muster restore`
@@ -57,15 +61,21 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster import config.jsonl
+  consul kv export app/ | muster import -
   muster import --from-etcd http://10.0.0.1:2379,http://10.0.0.2:2379 --follow")]
 pub(crate) struct Import {
-    /// A file from `muster export`, or - for standard input. With --ring, it may also be a backup
+    /// The output of `muster export`, `muster list -o json`, `consul kv export` or `etcdctl get -w json`, or - for
+    /// standard input. With --ring, it may also be a backup
     #[arg(required_unless_present = "from_etcd", conflicts_with_all = ["from_etcd", "follow", "replace"])]
     file: Option<PathBuf>,
 
     /// Import the keys into the ring, even if they were exported from /kv
     #[arg(long, conflicts_with = "from_etcd")]
     ring: bool,
+
+    /// Read a bare field `value` as base64, as in the edited lines of an export of 4.3 or 5.0
+    #[arg(long, conflicts_with = "from_etcd")]
+    base64: bool,
 
     /// A client URL of etcd; repeatable
     #[arg(long, value_name = "URL", value_delimiter = ',')]
@@ -115,7 +125,8 @@ struct Fingerprint {
 impl Import {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         if let Some(path) = &self.file {
-            return file::import_file(&connect.build_client()?, path, self.ring, format).await;
+            let options = ReadOptions { to_ring: self.ring, is_base64: self.base64 };
+            return file::import_file(&connect.build_client()?, path, options, format).await;
         }
         let mut credentials = Credentials::default();
         credentials.login =
