@@ -34,7 +34,7 @@ const LOCAL_READ_ADVICE: &str = "; to read the node's own copy, which may be sta
 /// | [`ErrorCode::NotReady`] | The nodes are starting or stopping, or have no cluster yet. |
 /// | [`ErrorCode::NoLeader`] | The call needs a quorum, and the node has no leader. |
 /// | [`ErrorCode::Overloaded`] | The nodes have too many requests. |
-/// | [`ErrorCode::Internal`] | A node has a bug or a failing disk. |
+/// | [`ErrorCode::Internal`] | A node has a bug or a failing disk, or cannot return the results of an applied transaction. |
 /// | [`ErrorCode::TooStale`] | For a read: no node could prove that its data is fresh enough. |
 /// | [`ErrorCode::Timeout`] | For a write: it was not confirmed in time, so its outcome is unknown. |
 /// | [`ErrorCode::RequestTimeout`] | For a write: the request took too long to arrive. |

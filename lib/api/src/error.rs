@@ -96,7 +96,7 @@ pub enum ErrorCode {
     ClusterReplaced,
     /// 429: too many requests are waiting.
     Overloaded,
-    /// 500: the server has a defect or a broken disk.
+    /// 500: the server has a defect or a broken disk, or cannot return the results of an applied transaction.
     Internal,
     /// 503: there is no leader, or the node cannot reach it.
     NoLeader,

@@ -12,6 +12,7 @@
 //! - Each user has its own ration, so that users behind one proxy cannot displace each other.
 //! - Below 3/4 of the limit, acquiring a share costs one atomic operation. Consumers are tracked only for the reserve,
 //!   unless the budget has a [ledger](Budget::with_ledger).
+//! - A [`Ceiling`] lowers the limit while other budgets use the memory.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -25,6 +26,8 @@ use futures_util::{Stream, StreamExt};
 use muster_common::fair::ClientId;
 use parking_lot::Mutex;
 
+use crate::ceiling::{Ceiling, Usage};
+
 /// The remote address of a connection, by which budgets tell clients apart.
 pub type RemoteAddr = Option<SocketAddr>;
 
@@ -34,13 +37,15 @@ pub struct Budget(Arc<BudgetState>);
 
 #[derive(Debug)]
 struct BudgetState {
-    limit: usize,
-    used: AtomicUsize,
+    usage: Arc<Usage>,
+    ceiling: Ceiling,
     /// How much each consumer holds of the reserve, which is the part of the budget above 3/4 of the limit.
     reserve: Mutex<HashMap<Holder, usize>>,
-    /// How much each client holds of the whole budget.
-    ledger: Option<Mutex<HashMap<ClientId, usize>>>,
+    ledger: Option<Ledger>,
 }
+
+/// How much each client holds of the whole budget.
+type Ledger = Mutex<HashMap<ClientId, usize>>;
 
 /// A connection or an IP address whose use of a budget's reserve is tracked and limited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -96,13 +101,23 @@ impl Budget {
     /// Creates a budget that allows up to `limit` for one client address, and 1.25 times `limit` for all clients
     /// together.
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(BudgetState { limit, used: AtomicUsize::new(0), reserve: Mutex::default(), ledger: None }))
+        Self::under(&Ceiling::default(), limit, 1)
     }
 
-    /// Like [`Self::new`], but tracks what each client holds, which costs a lock for each share.
-    pub fn with_ledger(limit: usize) -> Self {
-        let ledger = Some(Mutex::default());
-        Self(Arc::new(BudgetState { limit, used: AtomicUsize::new(0), reserve: Mutex::default(), ledger }))
+    /// Like [`Self::new`], for a budget that shares `ceiling`. Each of its units stands for `unit_bytes` of memory.
+    pub fn under(ceiling: &Ceiling, limit: usize, unit_bytes: usize) -> Self {
+        Self::create(ceiling, limit, unit_bytes, None)
+    }
+
+    /// Like [`Self::under`], but tracks what each client holds, which costs a lock for each share.
+    pub fn with_ledger(ceiling: &Ceiling, limit: usize, unit_bytes: usize) -> Self {
+        Self::create(ceiling, limit, unit_bytes, Some(Mutex::default()))
+    }
+
+    fn create(ceiling: &Ceiling, limit: usize, unit_bytes: usize, ledger: Option<Ledger>) -> Self {
+        let usage = Arc::new(Usage { used: AtomicUsize::new(0), limit, unit_bytes });
+        ceiling.add_member(usage.clone());
+        Self(Arc::new(BudgetState { usage, ceiling: ceiling.clone(), reserve: Mutex::default(), ledger }))
     }
 
     /// Returns the client that holds the most. Without a ledger, only the reserve counts.
@@ -118,26 +133,34 @@ impl Budget {
         clients.max().map(|(_, client)| client)
     }
 
-    /// The maximum amount that one client address may reserve.
+    /// The maximum amount that one client address may reserve while no other budget needs the memory.
     pub fn limit(&self) -> usize {
-        self.0.limit
+        self.0.usage.limit
+    }
+
+    /// Like [`Self::limit`], but lowered by what the other budgets under the same [`Ceiling`] use now.
+    pub fn current_limit(&self) -> usize {
+        self.0.ceiling.current_limit(&self.0.usage)
+    }
+
+    /// The most that one connection can ever reserve.
+    pub fn largest_share(&self) -> usize {
+        self.limit() / 8 * 7
     }
 
     /// The total amount that is currently reserved by all clients.
     pub fn used(&self) -> usize {
-        self.0.used.load(Ordering::Relaxed)
+        self.0.usage.used.load(Ordering::Relaxed)
     }
 
-    /// Whether more than three quarters of the limit are in use, so that per-client fairness limits apply.
+    /// Whether more than three quarters of the current limit are in use, so that per-client fairness limits apply.
     pub fn is_nearly_exhausted(&self) -> bool {
-        self.used() > self.fairness_threshold()
+        self.used() > fairness_threshold(self.current_limit())
     }
 
     /// Whether `client` could reserve `amount` now.
     pub fn has_capacity(&self, client: RemoteAddr, amount: usize) -> bool {
-        let used = self.used().saturating_add(amount);
-        used <= self.fairness_threshold()
-            || self.leaves_enough_for_other_clients(&self.0.reserve.lock(), holders(client, current_user()), amount)
+        self.has_capacity_for(|| holders(client, current_user()), amount)
     }
 
     /// Creates an empty reservation for `client`, which can be enlarged with [`BudgetShare::try_grow`].
@@ -155,24 +178,37 @@ impl Budget {
         Ok(share)
     }
 
-    fn fairness_threshold(&self) -> usize {
-        self.0.limit - self.0.limit / 4
+    fn has_capacity_for(&self, client: impl FnOnce() -> [Holder; 2], amount: usize) -> bool {
+        self.used().saturating_add(amount) <= fairness_threshold(self.limit_for_claim(amount))
+            || self.leaves_enough_for_other_clients(self.current_limit(), &self.0.reserve.lock(), client(), amount)
+    }
+
+    /// Returns the limit against which to check a claim of `amount`. Most claims fit the part that the ceiling never
+    /// takes away, and need not look at the other budgets.
+    fn limit_for_claim(&self, amount: usize) -> usize {
+        let least = self.0.usage.reserve();
+        if self.used().saturating_add(amount) <= fairness_threshold(least) { least } else { self.current_limit() }
     }
 
     /// Whether `client` can take `amount` and still leave enough for other clients. `reserve` records how much each
-    /// consumer already holds of the part of the budget above 3/4 of the limit.
+    /// consumer already holds of the part of the budget above 3/4 of `limit`.
     fn leaves_enough_for_other_clients(
         &self,
+        limit: usize,
         reserve: &HashMap<Holder, usize>,
         client: [Holder; 2],
         amount: usize,
     ) -> bool {
-        let beyond = self.used().saturating_add(amount).saturating_sub(self.fairness_threshold());
-        let Some(free) = (self.0.limit / 2).checked_sub(beyond) else { return false };
+        let beyond = self.used().saturating_add(amount).saturating_sub(fairness_threshold(limit));
+        let Some(free) = (limit / 2).checked_sub(beyond) else { return false };
         let held = |consumer| reserve.get(&consumer).unwrap_or(&0) + amount.min(beyond);
         let [connection, address] = client.map(held);
         connection <= free / 3 && address <= free
     }
+}
+
+fn fairness_threshold(limit: usize) -> usize {
+    limit - limit / 4
 }
 
 impl Consumer {
@@ -196,24 +232,64 @@ impl BudgetShare {
         let _: Result<_, _> = self.add_to_share(amount, false);
     }
 
+    /// Returns whatever exceeds `amount` to the budget.
+    pub fn shrink_to(&mut self, amount: usize) {
+        let freed = self.amount.saturating_sub(amount);
+        self.amount -= freed;
+        let state = &self.budget.0;
+        state.usage.used.fetch_sub(freed, Ordering::Relaxed);
+        if let Some(ledger) = &state.ledger {
+            release(&mut ledger.lock(), self.client_id(), freed);
+        }
+        let freed = freed.min(self.reserved);
+        if freed == 0 {
+            return;
+        }
+        self.reserved -= freed;
+        let mut reserve = state.reserve.lock();
+        for consumer in holders(self.client, self.user) {
+            release(&mut reserve, consumer, freed);
+        }
+    }
+
+    /// The reserved amount.
+    pub fn amount(&self) -> usize {
+        self.amount
+    }
+
+    /// The budget that this is a part of.
+    pub fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    /// Whether [`Self::try_grow`] would succeed now.
+    pub fn can_grow(&self, amount: usize) -> bool {
+        self.budget.has_capacity_for(|| holders(self.client, self.user), amount)
+    }
+
+    /// Moves the whole reservation into a new share, and leaves this one empty.
+    pub fn take(&mut self) -> Self {
+        let empty = Self { budget: self.budget.clone(), amount: 0, reserved: 0, ..*self };
+        std::mem::replace(self, empty)
+    }
+
     fn add_to_share(&mut self, amount: usize, enforce_limit: bool) -> Result<(), BudgetExceeded> {
         let state = &self.budget.0;
-        let open_part = self.budget.fairness_threshold();
+        let open_part = fairness_threshold(self.budget.limit_for_claim(amount));
         let within_open_part = |used: usize| used.checked_add(amount).filter(|used| *used <= open_part);
         // Try the unreserved part of the budget first, and fall back to the reserve. Relaxed ordering is enough,
         // because the counter guards no other data.
-        if state.used.try_update(Ordering::Relaxed, Ordering::Relaxed, within_open_part).is_err() && amount > 0 {
+        if state.usage.used.try_update(Ordering::Relaxed, Ordering::Relaxed, within_open_part).is_err() && amount > 0 {
             let mut reserve = state.reserve.lock();
-            if enforce_limit
-                && !self.budget.leaves_enough_for_other_clients(&reserve, holders(self.client, self.user), amount)
-            {
+            let (limit, client) = (self.budget.current_limit(), holders(self.client, self.user));
+            if enforce_limit && !self.budget.leaves_enough_for_other_clients(limit, &reserve, client, amount) {
                 return Err(BudgetExceeded);
             }
-            let used = state.used.fetch_add(amount, Ordering::Relaxed) + amount;
+            let used = state.usage.used.fetch_add(amount, Ordering::Relaxed) + amount;
             // Keep `reserved` at 1 or more. If it were 0, `drop` would skip its cleanup and leak the map entries that
             // are inserted below.
-            let reserved = used.saturating_sub(open_part).clamp(1, amount);
-            for consumer in holders(self.client, self.user) {
+            let reserved = used.saturating_sub(fairness_threshold(limit)).clamp(1, amount);
+            for consumer in client {
                 *reserve.entry(consumer).or_default() += reserved;
             }
             self.reserved += reserved;
@@ -232,18 +308,7 @@ impl BudgetShare {
 
 impl Drop for BudgetShare {
     fn drop(&mut self) {
-        let state = &self.budget.0;
-        state.used.fetch_sub(self.amount, Ordering::Relaxed);
-        if let Some(ledger) = &state.ledger {
-            release(&mut ledger.lock(), self.client_id(), self.amount);
-        }
-        if self.reserved == 0 {
-            return;
-        }
-        let mut reserve = state.reserve.lock();
-        for consumer in holders(self.client, self.user) {
-            release(&mut reserve, consumer, self.reserved);
-        }
+        self.shrink_to(0);
     }
 }
 
@@ -271,7 +336,7 @@ mod tests {
 
     #[test]
     fn greedy_clients_leave_room_for_others() {
-        let budget = Budget::with_ledger(800);
+        let budget = Budget::with_ledger(&Ceiling::default(), 800, 1);
         let mut shares = Vec::new();
         let mut take_all = |host: u8, ports: std::ops::Range<u16>| {
             for port in ports {
@@ -288,6 +353,9 @@ mod tests {
         assert_eq!(budget.largest_client(), Some(ClientId::Address([10, 0, 0, 1].into())));
         shares[0].force_grow(5_000);
         assert!(!budget.has_capacity(None, 0));
+        shares.truncate(1);
+        shares[0].shrink_to(2);
+        assert!(budget.used() == 2 && shares[0].can_grow(600));
         drop(shares);
         assert_eq!((budget.used(), budget.largest_client()), (0, None));
         assert!(budget.0.reserve.lock().is_empty());

@@ -8,6 +8,7 @@
 //! actix responds to an unparsable request with a 400, 408 or 431 without a body. No route sees such a request.
 
 mod budget;
+mod ceiling;
 mod connection;
 mod cors;
 mod endless;
@@ -38,6 +39,7 @@ use actix_web::http::header::{CACHE_CONTROL, HeaderMap, HeaderValue};
 use actix_web::web::ServiceConfig;
 use actix_web::{App, HttpMessage, HttpRequest};
 pub use budget::{Budget, BudgetExceeded, BudgetShare, Consumer, GuardedStream, RemoteAddr};
+pub use ceiling::Ceiling;
 use connection::idle::{ConnectionState, IdleMonitor, MonitoredConnection};
 pub use connection::peer::Peer;
 use connection::stream::WatchedStream;
@@ -102,6 +104,8 @@ pub struct SiteConfig {
     /// While this returns a reason, the port speaks only HTTP/1.1, so that gRPC clients consider the server down and use
     /// another one.
     pub http2_refusal: Option<Arc<dyn Fn() -> Option<&'static str> + Send + Sync>>,
+    /// The memory that connections, their buffers and their calls share with the budgets of the service.
+    pub ceiling: Ceiling,
 }
 
 impl SiteConfig {
@@ -177,19 +181,14 @@ where
         .workers(workers)
         .max_concurrent_connections(limits.connections_per_worker)
         .shutdown_timeout(limits.shutdown_seconds);
-    let budgets = PortBudgets::new(workers * limits.connections_per_worker, limits.calls);
+    let budgets = PortBudgets::new(&limits, &site.ceiling);
     if let Some(socket) = site.metrics_socket.take() {
         let limits = Limits { connections_per_worker: METRICS_CONNECTIONS, ..limits.clone() };
         let site = SiteConfig { add_headers: site.add_headers.clone(), ..SiteConfig::default() };
-        server = add_listener(
-            server,
-            socket.try_clone()?,
-            limits,
-            site,
-            budgets.clone(),
-            RequestGuard::for_metrics(),
-            routes.clone(),
-        )?;
+        // These few connections have budgets of their own, so that clients cannot keep out health checks.
+        let budgets = PortBudgets::new(&limits, &site.ceiling);
+        let guard = RequestGuard::for_metrics();
+        server = add_listener(server, socket.try_clone()?, limits, site, budgets, guard, routes.clone())?;
     }
     let guard = RequestGuard::new(listener.local_addr()?, &site);
     Ok((add_listener(server, listener, limits, site, budgets.clone(), guard, routes)?.run(), budgets))
@@ -250,7 +249,7 @@ fn add_listener(
                 })
                 .finish(app());
             endless::set_endless_response_limit(limits.connections_per_worker);
-            let monitor = Rc::new(IdleMonitor::new(&limits));
+            let monitor = Rc::new(IdleMonitor::new(&limits, &budgets));
             async move {
                 let http = Rc::new(http.new_service(()).await?);
                 let inbox = Arc::new(Inbox::default());

@@ -9,7 +9,6 @@
 //! - Bytes that many streams send are [shared](ResponseBudget::charge_shared_buffer_once) and counted only once.
 
 use std::convert::Infallible;
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -20,7 +19,7 @@ use actix_web::web::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
-use crate::{Budget, BudgetShare, RemoteAddr};
+use crate::{Budget, BudgetShare, Ceiling, RemoteAddr};
 
 /// Bodies larger than this are charged to the budget and sent in pieces of this size. actix copies each piece, so
 /// larger pieces would dominate a connection's memory use.
@@ -54,7 +53,12 @@ pub struct TooMuchUnread;
 impl ResponseBudget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
-        Self { budget: Budget::new(limit), overdraft: Arc::new(Semaphore::new(1)) }
+        Self::under(&Ceiling::default(), limit)
+    }
+
+    /// Like [`Self::new`], for a budget that shares `ceiling`.
+    pub fn under(ceiling: &Ceiling, limit: usize) -> Self {
+        Self { budget: Budget::under(ceiling, limit, 1), overdraft: Arc::new(Semaphore::new(1)) }
     }
 
     /// The budget, in bytes.
@@ -98,7 +102,12 @@ impl ResponseBudget {
             return Ok(bytes);
         }
         let share = self.budget.try_acquire(client, bytes.len()).map_err(|_| TooMuchUnread)?;
-        Ok(Bytes::from_owner(ChargedBytes { _share: share, bytes }))
+        Ok(Self::attach_share(bytes, share))
+    }
+
+    /// Returns a buffer equal to `bytes` that holds `share` until its last slice is dropped.
+    pub fn attach_share(bytes: Bytes, share: BudgetShare) -> Bytes {
+        Bytes::from_owner(ChargedBytes { _share: share, bytes })
     }
 
     /// Like [`Self::try_charge`], but succeeds even if that exceeds the budget. Use it for a stream that has already
@@ -109,7 +118,7 @@ impl ResponseBudget {
         }
         let mut share = self.budget.empty_share(client);
         share.force_grow(bytes.len());
-        Bytes::from_owner(ChargedBytes { _share: share, bytes })
+        Self::attach_share(bytes, share)
     }
 
     /// Prepares a buffer that many streams will send. A large buffer is charged to the budget once, now, and
@@ -135,27 +144,14 @@ impl ResponseBudget {
         runs.map(join).collect()
     }
 
-    /// Waits until `client` has capacity in the budget. Returns immediately if the message size `bytes` is too small to
-    /// be charged.
-    pub async fn wait_for_capacity(&self, client: RemoteAddr, bytes: usize) {
-        poll_with_backoff(|| (bytes <= MAX_UNCHARGED_BYTES || self.budget.has_capacity(client, 0)).then_some(())).await;
+    /// Whether a message of this size is charged to the budget.
+    pub fn is_large_enough_to_charge(bytes: usize) -> bool {
+        bytes > MAX_UNCHARGED_BYTES
     }
 
-    /// Runs `next` to produce a stream's next item, but only while `client` has capacity in the budget, so that a
-    /// blocked stream buffers nothing. `next` is cancelled and restarted if the capacity runs out, so it must be
-    /// cancel-safe.
-    pub async fn run_when_capacity_allows<T>(&self, client: RemoteAddr, mut next: impl AsyncFnMut() -> T) -> T {
-        let has_room = || self.budget.has_capacity(client, 0);
-        loop {
-            poll_with_backoff(|| has_room().then_some(())).await;
-            tokio::select! {
-                biased;
-                // Cancel `next` if the capacity has run out. This branch registers no waker: it only has to run before
-                // each poll of `next`, and `next` wakes the task itself.
-                () = poll_fn(|_| if has_room() { Poll::Pending } else { Poll::Ready(()) }) => {}
-                output = next() => return output,
-            }
-        }
+    /// Waits until `client` has capacity in the budget.
+    pub async fn wait_for_capacity(&self, client: RemoteAddr) {
+        poll_with_backoff(|| self.budget.has_capacity(client, 0).then_some(())).await;
     }
 
     /// Waits until a stream may allocate more memory for a message that it has partly built. If all streams simply
@@ -273,7 +269,10 @@ mod tests {
             outgoing.wait_for_stall_timeout().await;
             drop((event, unread));
         };
-        let waiting = outgoing.run_when_capacity_allows(None, async || start.elapsed());
+        let waiting = async {
+            outgoing.wait_for_capacity(None).await;
+            start.elapsed()
+        };
         let ((), waited, second_permit) = tokio::join!(stalled, waiting, outgoing.wait_for_capacity_or_overdraft(None));
         assert!((SHORT_STALL_TIMEOUT..=SHORT_STALL_TIMEOUT + MAX_PAUSE).contains(&waited) && second_permit.is_none());
 

@@ -26,6 +26,7 @@ mod limits;
 mod login;
 mod observer;
 mod port;
+mod reservation;
 mod ring_queue;
 mod security;
 mod state;

@@ -15,7 +15,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 
 use muster_common::fair::ClientId;
-use muster_listener::{Budget, BudgetExceeded, BudgetShare, Peer, RemoteAddr};
+use muster_listener::{Budget, BudgetExceeded, BudgetShare, Ceiling, Peer, RemoteAddr};
 use muster_store::memory;
 use muster_store::model::Keys;
 
@@ -32,6 +32,13 @@ const CLIENT_COUNTERS: usize = 1 << 14;
 /// The limit on requests in a long wait, such as long polls and lock requests, with 1 GiB of memory or more. They may
 /// wait for a minute, and each holds a few copies of its key.
 const MAX_WAITING: usize = 4_096;
+/// The memory of a waiting request.
+const WAITING_BYTES: usize = 8 << 10;
+/// A body is in memory twice while it is written: in its request, and in the log.
+const COPIES_OF_BODIES: usize = 2;
+/// A body up to this size is accepted even if the budget is full, so that renewals and health checks still work. The
+/// limits on connections and calls bound their total.
+const MAX_SMALL_BODY_BYTES: usize = 1 << 10;
 /// The memory of a watch, apart from the few copies of its keys.
 const WATCH_BYTES: usize = 2 << 10;
 const COPIES_OF_WATCHED_KEYS: usize = 3;
@@ -112,17 +119,17 @@ pub(crate) struct WaitPermit<'a> {
 }
 
 impl LoadLimits {
-    pub(crate) fn new(max_value_size: usize) -> Self {
-        let bodies = Budget::new(memory::REQUEST_BODIES.bytes().max(max_value_size.saturating_mul(5)));
+    pub(crate) fn new(ceiling: &Ceiling, max_value_size: usize) -> Self {
+        let body_bytes = memory::REQUEST_BODIES.bytes().max(max_value_size.saturating_mul(5));
         Self {
             in_flight: Default::default(),
             clients: (0..CLIENT_COUNTERS).map(|_| AtomicIsize::new(0)).collect(),
             hasher: RandomState::new(),
-            waiting: Budget::with_ledger(memory::scale_to_memory_limit(MAX_WAITING)),
-            watches: Budget::with_ledger(memory::WATCHES.growing_bytes()),
-            range_watches: Budget::with_ledger(MAX_RANGE_WATCHES),
+            waiting: Budget::with_ledger(ceiling, memory::scale_to_memory_limit(MAX_WAITING), WAITING_BYTES),
+            watches: Budget::with_ledger(ceiling, memory::WATCHES.growing_bytes(), 1),
+            range_watches: Budget::with_ledger(&Ceiling::default(), MAX_RANGE_WATCHES, 1),
             unauthenticated: Budget::new(MAX_UNAUTHENTICATED_WAITING),
-            bodies,
+            bodies: Budget::under(ceiling, body_bytes, COPIES_OF_BODIES),
         }
     }
 
@@ -175,13 +182,13 @@ impl LoadLimits {
     }
 
     /// Checks that a body of `bytes` bytes would fit the memory budget now, and returns an empty reservation. The
-    /// caller adds the bytes with [`BudgetShare::try_grow`] as they arrive.
+    /// caller adds the bytes with [`grow_body_reservation`] as they arrive.
     pub(crate) fn start_body_memory_reservation(
         &self,
         client: RemoteAddr,
         bytes: usize,
     ) -> Result<BudgetShare, Overloaded> {
-        let fits = bytes == 0 || self.bodies.has_capacity(client, bytes);
+        let fits = bytes <= MAX_SMALL_BODY_BYTES || self.bodies.has_capacity(client, bytes);
         if fits { Ok(self.bodies.empty_share(client)) } else { Err(Overloaded) }
     }
 
@@ -229,6 +236,15 @@ impl LoadLimits {
     }
 }
 
+/// Adds `bytes` that have arrived to the reservation of a body.
+pub(crate) fn grow_body_reservation(share: &mut BudgetShare, bytes: usize) -> Result<(), Overloaded> {
+    if share.amount() + bytes > MAX_SMALL_BODY_BYTES {
+        return Ok(share.try_grow(bytes)?);
+    }
+    share.force_grow(bytes);
+    Ok(())
+}
+
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
@@ -270,7 +286,7 @@ mod tests {
 
     #[test]
     fn the_client_with_the_most_requests_is_refused_first() {
-        let admission = LoadLimits::new(1 << 20);
+        let admission = LoadLimits::new(&Ceiling::default(), 1 << 20);
         let fill = |priority| Vec::from_iter(std::iter::from_fn(|| admission.admit(priority).ok()));
         let mut taken = Vec::new();
         // The flood's calls of one priority take nothing from the others.
@@ -289,20 +305,25 @@ mod tests {
 
     #[test]
     fn four_of_the_largest_bodies_fit_the_budget() {
-        let admission = LoadLimits::new(32 << 20);
+        let admission = LoadLimits::new(&Ceiling::default(), 32 << 20);
         let four = [(); 4].map(|()| {
             let mut share = admission.start_body_memory_reservation(None, 32 << 20).unwrap();
             share.try_grow(32 << 20).unwrap();
             share
         });
         assert!(admission.start_body_memory_reservation(None, 32 << 20).is_err());
+        let mut rest = admission.start_body_memory_reservation(None, 0).unwrap();
+        rest.force_grow(64 << 20);
+        let mut renewal = admission.start_body_memory_reservation(None, 20).unwrap();
+        assert!(grow_body_reservation(&mut renewal, 20).is_ok() && grow_body_reservation(&mut renewal, 2_000).is_err());
+        drop((rest, renewal));
         drop(four);
         assert_eq!(admission.body_bytes(), 0);
     }
 
     #[test]
     fn announced_bodies_take_no_room_before_they_arrive() {
-        let admission = LoadLimits::new(32 << 20);
+        let admission = LoadLimits::new(&Ceiling::default(), 32 << 20);
         let announced = [(); 100].map(|()| admission.start_body_memory_reservation(None, 32 << 20).unwrap());
         assert_eq!(admission.body_bytes(), 0);
         let mut one = admission.start_body_memory_reservation(None, 1).unwrap();
@@ -313,7 +334,7 @@ mod tests {
 
     #[test]
     fn a_waiting_request_takes_no_place_and_returns_to_the_limit() {
-        let admission = LoadLimits::new(1 << 20);
+        let admission = LoadLimits::new(&Ceiling::default(), 1 << 20);
         let first = admission.admit(Priority::Ordinary).unwrap();
         let permit = admission.stop_counting_as_in_flight(Priority::Ordinary);
         let mut others: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.admit(Priority::Ordinary).unwrap()).collect();

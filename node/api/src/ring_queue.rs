@@ -1,13 +1,15 @@
 //! Shares the ring among the clients of this node.
 //!
 //! The owners of a key serve requests in the order of their arrival. So while light clients use the ring, heavy clients
-//! get only a window of requests in flight, and their backlog waits here. No request is refused.
+//! get only a window of requests in flight, and their backlog waits here. Listings also wait for memory. No request is
+//! refused.
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use muster_common::fair::{ClientId, FairPermit, FairSemaphore, RecentUsage};
 use muster_server::service::ring::{KeyState, Ring, RingError, RingRequest};
+use muster_store::memory;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
@@ -22,6 +24,8 @@ const MAX_HOLD: Duration = Duration::from_millis(20);
 const LISTING_COST: usize = 16;
 /// Listings have no timeout from which their longest wait could be derived.
 const MAX_LISTING_WAIT: Duration = Duration::from_secs(2);
+/// The most memory that a listing holds for each key: the longest key, from two owners.
+const LISTED_KEY_BYTES: usize = 2 << 10;
 
 #[derive(Debug)]
 pub(super) struct RingQueue {
@@ -29,11 +33,18 @@ pub(super) struct RingQueue {
     window: FairSemaphore,
     /// Listings have their own window, so that a client's small requests do not wait behind them.
     listings: FairSemaphore,
+    /// One permit for each key that listings may hold while they wait for other owners.
+    listed_keys: FairSemaphore,
 }
 
 impl RingQueue {
     pub(super) fn new() -> Self {
-        Self { usage: Mutex::default(), window: FairSemaphore::new(WINDOW), listings: FairSemaphore::new(WINDOW) }
+        Self {
+            usage: Mutex::default(),
+            window: FairSemaphore::new(WINDOW),
+            listings: FairSemaphore::new(WINDOW),
+            listed_keys: FairSemaphore::new(memory::RING_READS.bytes() / LISTED_KEY_BYTES),
+        }
     }
 
     /// Executes a request of the current client. It waits in the queue for at most a quarter of its timeout.
@@ -51,9 +62,10 @@ impl RingQueue {
         hold_during(permit, MAX_HOLD, pin!(ring.execute_request(request))).await
     }
 
-    /// Runs a listing of the current client.
-    pub(super) async fn list<T>(&self, listing: impl Future<Output = T>) -> T {
+    /// Runs a listing of up to `limit` keys for the current client.
+    pub(super) async fn list<T>(&self, limit: usize, listing: impl Future<Output = T>) -> T {
         let permit = self.wait_if_heavy(&self.listings, LISTING_COST, MAX_LISTING_WAIT).await;
+        let _memory = self.listed_keys.acquire_for(ClientId::current(), limit).await;
         hold_during(permit, MAX_HOLD * LISTING_COST as u32, pin!(listing)).await
     }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use muster_api::txn::DEFAULT_MAX_OPERATIONS;
 use muster_common::fair::FairSemaphore;
-use muster_listener::{PortBudgets, ResponseBudget, Tls};
+use muster_listener::{Ceiling, PortBudgets, ResponseBudget, Tls};
 use muster_server::admin::handover::Handover;
 use muster_server::admin::inspector::Inspector;
 use muster_server::admin::{Admin, Reporter};
@@ -81,6 +81,8 @@ pub(crate) struct AppState {
     pub(super) etcd_limits: WriteLimits,
     pub(super) gate: AuthGate,
     pub(super) etcd: EtcdApiState,
+    /// The memory that all budgets of the client port share.
+    pub(super) ceiling: Ceiling,
     pub(super) load_limits: LoadLimits,
     pub(super) response_budget: ResponseBudget,
     /// The memory budget for unread watch events. It is separate from `response_budget`, because clients may leave
@@ -147,6 +149,7 @@ impl AppState {
             value_size: flags.max_value_size.map_or(usize::MAX, |_| max_value_size),
             txn_operations: txn_operations(DEFAULT_ETCD_TXN_OPERATIONS),
         };
+        let ceiling = Ceiling::new(memory::CLIENTS.growing_bytes());
         Self {
             keyspace: keyspace.clone(),
             ring,
@@ -162,9 +165,10 @@ impl AppState {
             etcd_limits,
             gate: AuthGate::new(keyspace, tls.clone()),
             etcd: EtcdApiState::new(tls.is_some()),
-            load_limits: LoadLimits::new(max_value_size),
-            response_budget: ResponseBudget::new(memory::RESPONSES.bytes()),
-            event_budget: ResponseBudget::new(memory::EVENTS.bytes()),
+            load_limits: LoadLimits::new(&ceiling, max_value_size),
+            response_budget: ResponseBudget::under(&ceiling, memory::RESPONSES.bytes()),
+            event_budget: ResponseBudget::under(&ceiling, memory::EVENTS.bytes()),
+            ceiling,
             metrics: Metrics::new(),
             activity: ActivityRecorder::default(),
             slow_request: flags.slow_request.0,

@@ -3,6 +3,8 @@
 //! The default sizes assume 1 GiB and shrink proportionally under a lower limit. For example, a limit of 128 MiB
 //! shrinks a 64 MiB cache to 8 MiB. The limits on connections and watches also [grow](scale_to_all_memory) with more
 //! memory. The tables that are replicated have [constant limits](crate::model::quota).
+//!
+//! What clients can claim adds up to more than a node has, so those budgets share the ceiling [`CLIENTS`].
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -22,18 +24,22 @@ macro_rules! budgets {
     };
 }
 
-// How many of each budget a node has, and its size. Connections, memtables and the ids of recent writes come on top.
+/// Request bodies that are being received or written. It is raised if four maximum-size bodies would not fit.
+pub const REQUEST_BODIES: Budget = Budget { unscaled: 64 << 20 };
+/// Large responses, from the read until the client has them: fifty maximum-size pages or sixteen maximum-size values.
+pub const RESPONSES: Budget = Budget { unscaled: 256 << 20 };
+/// Watch events, from the read until the client has them.
+pub const EVENTS: Budget = Budget { unscaled: 112 << 20 };
+/// The watches themselves. See [`Budget::growing_bytes`].
+pub const WATCHES: Budget = Budget { unscaled: 128 << 20 };
+
+// How many of each budget a node has, and its size. Memtables and the ids of recent writes come on top.
 budgets! {
+    /// The ceiling for the four budgets above, and for connections, calls and waiting requests. It is half of the memory
+    /// beyond `BASE_MEMORY_BYTES`. See [`Budget::growing_bytes`].
+    CLIENTS = 1 x 480 MiB;
     /// The default of `--cache-size`, for each keyspace.
     CACHE = 2 x 64 MiB;
-    /// Request bodies that are being received or written. It is raised if four maximum-size bodies would not fit.
-    REQUEST_BODIES = 1 x 64 MiB;
-    /// Large responses that clients have not read yet: fifty maximum-size pages or sixteen maximum-size values.
-    RESPONSES = 1 x 256 MiB;
-    /// Watch events that clients have not read yet.
-    EVENTS = 1 x 112 MiB;
-    /// The watches themselves. See [`Budget::growing_bytes`].
-    WATCHES = 1 x 128 MiB;
     /// The indexes by which watches find their events in the history.
     HISTORY_INDEX = 1 x 32 MiB;
     /// Batches of writes in flight. Further requests wait in the proposer's queue.

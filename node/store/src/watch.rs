@@ -15,7 +15,8 @@
 //! - The revision that a watch reports as delivered comes from its cursor, so it is never ahead of the delivered
 //!   events.
 //! - Watches that are far behind share an index of the history's keys, so each reads little more than its own events.
-//! - A client that stops reading holds one batch in memory, and uses no CPU time.
+//! - A watch holds no events between two reads, and a read from the disk is charged to a [`Reservation`]. A client that
+//!   stops reading holds only the batch that it was given, and uses no CPU time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
@@ -24,13 +25,15 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_common::fair::{ClientId, FairSemaphore};
+use muster_common::fair::{ClientId, FairPermit, FairSemaphore};
 use muster_common::wakeups;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::disk::reservation::Reservation;
+use crate::memory;
 use crate::model::{Cursor, KeyEvent, Keys, ReadError};
 use crate::state::{EventBatch, HistoryPosition, State};
 use crate::threads::spawn_blocking;
@@ -46,7 +49,7 @@ const BATCH_BYTES: usize = 64 << 10;
 /// The number of older event batches that are cached after a lagging watch has read them. After a
 /// failover, many watches need the same batches.
 const MAX_OLDER_BATCHES: usize = 8;
-/// The total size limit of the cached older batches.
+/// The total size limit of the cached older batches, with 1 GiB of memory or more.
 const OLDER_BYTES: usize = 8 << 20;
 /// The number of watches that may read from disk concurrently, so that thousands of watches do not start a thread each.
 /// The dispatcher is exempt.
@@ -110,9 +113,6 @@ pub struct Watcher {
     /// The end of the history when the watch started. The watch reads up to here without waiting for the dispatcher, so
     /// that past events arrive in one batch, as etcd clients expect.
     history_end_at_start: Cursor,
-    /// An event that is held back until the next batch, because it is not yet known whether it is the last event of its
-    /// revision.
-    held_back_event: Option<Arc<KeyEvent>>,
     group: Option<WatchGroup>,
     /// The client that is charged for reading old events.
     client: ClientId,
@@ -158,7 +158,6 @@ impl Watches {
             id,
             keys,
             history_end_at_start: past,
-            held_back_event: None,
             group: None,
             client: ClientId::current(),
         }
@@ -167,6 +166,12 @@ impl Watches {
     /// Returns the number of watches.
     pub fn count(&self) -> usize {
         self.table.lock().watches.len()
+    }
+
+    /// Empties the caches of events. The encodings of cached events count against the budget for events, and must not
+    /// keep the watches waiting for it.
+    pub fn drop_cached_events(&self) {
+        self.table.lock().drop_cached_events();
     }
 
     /// Runs the dispatcher until the future is dropped. It does no work while there are no watches.
@@ -220,14 +225,27 @@ impl Watches {
         Cursor::start_of_revision(self.state.subscribe_progress().borrow().revision + 1)
     }
 
-    /// Returns a batch that contains `next`, for a watch that is behind the recent batches.
+    /// Returns a batch that contains `next`, for a watch that is behind the recent batches. The batch may wait long for
+    /// its watch, so it is charged to `reservation`. Without one, it keeps the reader's permit instead.
     async fn read_events_for_lagging_watch(
         &self,
         client: ClientId,
         keys: Keys,
         next: HistoryPosition,
-    ) -> Result<Arc<EventBatch>, ReadError> {
-        let _permit = self.readers.acquire_for(client, 1).await;
+        reservation: Option<Arc<dyn Reservation>>,
+    ) -> Result<(Arc<EventBatch>, Option<FairPermit>), ReadError> {
+        let permit = self.readers.acquire_for(client, 1).await;
+        let Some(reservation) = reservation else {
+            return Ok((self.find_or_read_older_events(keys, next).await?, Some(permit)));
+        };
+        // The last event of a batch may have any size, so the readers can exceed the budget by one event each.
+        reservation.reserve(BATCH_BYTES)?;
+        let piece = self.find_or_read_older_events(keys, next).await?;
+        reservation.reserve(piece.bytes)?;
+        Ok((piece, None))
+    }
+
+    async fn find_or_read_older_events(&self, keys: Keys, next: HistoryPosition) -> Result<Arc<EventBatch>, ReadError> {
         if let Some(piece) = self.table.lock().find_cached_older_events(&keys, next.at) {
             return Ok(piece);
         }
@@ -235,12 +253,11 @@ impl Watches {
         let piece = Arc::new(self.read_events(&keys, next, is_near_end).await?);
         // Don't cache a batch that stopped at the end of the history. The history may have grown since, so a later
         // watch would get its past events in several batches instead of one.
-        if !piece.is_at_end_of_history() && piece.bytes <= OLDER_BYTES {
+        let limit = memory::scale_to_memory_limit(OLDER_BYTES);
+        if !piece.is_at_end_of_history() && piece.bytes <= limit {
             let older = &mut self.table.lock().older;
             older.push_front((keys, piece.clone()));
-            while older.len() > MAX_OLDER_BATCHES
-                || older.iter().map(|(_, piece)| piece.bytes).sum::<usize>() > OLDER_BYTES
-            {
+            while older.len() > MAX_OLDER_BATCHES || older.iter().map(|(_, piece)| piece.bytes).sum::<usize>() > limit {
                 older.pop_back();
             }
         }
@@ -285,10 +302,14 @@ impl WatchTable {
             slot.wake(self.position);
         }
         self.idle = IdleWatches::default();
+        self.drop_cached_events();
+        self.position = position.into();
+    }
+
+    fn drop_cached_events(&mut self) {
         self.recent = VecDeque::new();
         self.recent_bytes = 0;
         self.older = VecDeque::new();
-        self.position = position.into();
     }
 
     /// Moves the cursor of watch `id` to `next`. If `may_idle` is set and the watch has caught up, marks it as idle
@@ -404,51 +425,90 @@ impl Watcher {
     /// Like [`Self::next_events`], but returns an empty batch after reading a part of the history that has no events
     /// for this watch.
     pub async fn next_batch_or_empty(&mut self) -> Result<Vec<Arc<KeyEvent>>, ReadError> {
+        self.wait_until_woken().await;
+        self.read_batch(|| None).await
+    }
+
+    /// Waits until the history may have events for this watch. This is the first half of [`Self::next_batch_or_empty`].
+    pub async fn wait_until_woken(&self) {
         tokio::task::coop::consume_budget().await;
-        // Wait until the dispatcher wakes this watch, and take the recent batches at its cursor.
-        let (mut next, mut pieces) = poll_fn(|cx| {
-            let mut table = self.watches.table.lock();
-            let Some(slot) = table.watches.get_mut(&self.id) else { return Poll::Pending };
-            if slot.is_idle {
+        poll_fn(|cx| match self.watches.table.lock().watches.get_mut(&self.id) {
+            Some(slot) if slot.is_idle => {
                 slot.waker = Some(cx.waker().clone());
-                return Poll::Pending;
+                Poll::Pending
             }
-            let next = slot.next;
-            let pieces = if table.position.at < self.history_end_at_start {
-                Vec::new()
-            } else {
-                table.recent_events_from(next.at)
-            };
-            Poll::Ready(Ok::<_, ReadError>((next, pieces)))
+            Some(_) | None => Poll::Ready(()),
         })
-        .await?;
+        .await;
+    }
 
-        // The recent batches do not cover the cursor, so read from the history.
-        if pieces.is_empty() {
-            let _permit = match &self.group {
-                Some(WatchGroup(permits)) => permits.acquire().await.ok(),
-                None => None,
-            };
-            let watches = self.watches.clone();
-            let keys = self.keys.clone();
-            let client = self.client;
-            // Read in a separate task, so that a caller that stops polling does not hold on to a reader permit.
-            let read = AbortOnDropHandle::new(tokio::spawn(async move {
-                watches.read_events_for_lagging_watch(client, keys, next).await
-            }));
-            pieces.push(read.await.map_err(|error| ReadError::Storage(error.to_string()))??);
-        }
+    /// Reads the next batch, which may be empty. This is the second half of [`Self::next_batch_or_empty`]. Cancel-safe.
+    ///
+    /// `reserve` is called if the events are not cached. If its reservation has no room, the batch is empty. A caller
+    /// that may stop polling must return a reservation, because it would otherwise block the other watches.
+    pub async fn read_batch(
+        &mut self,
+        reserve: impl FnOnce() -> Option<Arc<dyn Reservation>>,
+    ) -> Result<Vec<Arc<KeyEvent>>, ReadError> {
+        let (start, (mut events, mut next)) = {
+            let table = self.watches.table.lock();
+            let Some(slot) = table.watches.get(&self.id).filter(|slot| !slot.is_idle) else { return Ok(Vec::new()) };
+            let (start, is_dispatched) = (slot.next, table.position.at >= self.history_end_at_start);
+            let pieces = if is_dispatched { table.recent_events_from(start.at) } else { Vec::new() };
+            drop(table);
+            (start, self.select_events(&pieces, start))
+        };
 
-        // Select the matching events. If the last revision may continue, hold back its last event.
-        let mut events = Vec::from_iter(self.held_back_event.take());
-        for piece in pieces {
-            let new = piece.events.iter().filter(|event| event.at >= next.at && self.keys.contains(&event.key));
-            events.extend(new.cloned());
-            next = piece.to;
+        // The recent batches lead no further, so read from the history.
+        if next.at == start.at {
+            match Box::pin(self.read_from_history(start, reserve())).await {
+                Ok(piece) => (events, next) = self.select_events(&[piece], start),
+                Err(ReadError::NoMemory) => return Ok(Vec::new()),
+                Err(error) => return Err(error),
+            }
         }
-        self.held_back_event = events.pop_if(|last| last.at.revision == next.at.revision);
-        self.watches.table.lock().advance_watch_cursor(self.id, next, self.held_back_event.is_none());
+        self.watches.table.lock().advance_watch_cursor(self.id, next, true);
         Ok(events)
+    }
+
+    async fn read_from_history(
+        &self,
+        from: HistoryPosition,
+        reservation: Option<Arc<dyn Reservation>>,
+    ) -> Result<Arc<EventBatch>, ReadError> {
+        let _permit = match &self.group {
+            Some(WatchGroup(permits)) => permits.acquire().await.ok(),
+            None => None,
+        };
+        let (watches, keys, client) = (self.watches.clone(), self.keys.clone(), self.client);
+        // Keep the reservation here too, so that the batch stays charged until this future takes it.
+        let own_reservation = reservation.clone();
+        // Read in a separate task, so that a caller that stops polling does not hold on to a reader permit.
+        let read = AbortOnDropHandle::new(tokio::spawn(async move {
+            watches.read_events_for_lagging_watch(client, keys, from, own_reservation).await
+        }));
+        let (piece, _reader_permit) = read.await.map_err(|error| ReadError::Storage(error.to_string()))??;
+        Ok(piece)
+    }
+
+    /// Returns this watch's events in `pieces` from `start` on, and the position after them.
+    fn select_events(
+        &self,
+        pieces: &[Arc<EventBatch>],
+        start: HistoryPosition,
+    ) -> (Vec<Arc<KeyEvent>>, HistoryPosition) {
+        let Some(last_piece) = pieces.last() else { return (Vec::new(), start) };
+        let is_wanted = |event: &&Arc<KeyEvent>| event.at >= start.at && self.keys.contains(&event.key);
+        let mut events: Vec<_> = pieces.iter().flat_map(|piece| &piece.events).filter(is_wanted).cloned().collect();
+        // A batch of the dispatcher can end within a revision, before another watch's key. Then it is unknown whether
+        // the last event ends its revision for this watch. Leave it to the next read, which looks ahead for these keys.
+        if !last_piece.next_key.as_ref().is_some_and(|key| self.keys.contains(key))
+            && let Some(last) = events.pop_if(|last| last.at.revision == last_piece.to.at.revision)
+        {
+            let piece = pieces.iter().find(|piece| last.at < piece.to.at).unwrap_or(last_piece);
+            return (events, piece.from.advanced_to(last.at));
+        }
+        (events, last_piece.to)
     }
 
     /// Returns the revision up to which [`Self::next_events`] has returned all events. For a watch that starts at a

@@ -7,8 +7,10 @@
 //! - Over the limit, a connection with large buffers is closed after its response, which tells the client so.
 //! - Over twice the limit, which takes many unfinished requests, the monitor evicts such connections.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+
+use crate::{Budget, BudgetShare};
 
 /// A buffer up to this size is part of the cost of any connection.
 const FREE_BYTES: u64 = 8 << 10;
@@ -22,8 +24,9 @@ const MIN_WORKER_BYTES: u64 = 2 << 20;
 /// The buffers of one worker's connections.
 #[derive(Debug)]
 pub(crate) struct BufferBudget {
-    limit: u64,
-    used: Cell<u64>,
+    /// This worker's part of the server's budget.
+    share: RefCell<BudgetShare>,
+    workers: usize,
 }
 
 /// The estimated size of one connection's buffers.
@@ -36,16 +39,24 @@ pub(crate) struct BufferCharge {
 }
 
 impl BufferBudget {
-    pub(crate) fn new(limit: usize) -> Self {
-        Self { limit: MIN_WORKER_BYTES.max(limit as u64), used: Cell::new(0) }
+    pub(crate) fn new(budget: &Budget, workers: usize) -> Self {
+        Self { share: RefCell::new(budget.empty_share(None)), workers }
     }
 
     pub(crate) fn is_exceeded(&self) -> bool {
-        self.used.get() > self.limit
+        self.used() > self.limit()
     }
 
     pub(crate) fn is_far_exceeded(&self) -> bool {
-        self.used.get() > 2 * self.limit
+        self.used() > 2 * MIN_WORKER_BYTES && self.used() > 2 * self.limit()
+    }
+
+    fn used(&self) -> u64 {
+        self.share.borrow().amount() as u64
+    }
+
+    fn limit(&self) -> u64 {
+        MIN_WORKER_BYTES.max((self.share.borrow().budget().current_limit() / self.workers) as u64)
     }
 }
 
@@ -75,7 +86,8 @@ impl BufferCharge {
     pub(crate) fn record_streams(&self, open: usize, refused: usize) {
         self.peak_streams.set(self.peak_streams.get().max(open + refused));
         let unused_bytes = (self.peak_streams.get() - open) as u64 * STREAM_SLOT_BYTES;
-        self.set(&self.output, unused_bytes.saturating_sub(FREE_BYTES).min(self.budget.limit));
+        let charge = unused_bytes.saturating_sub(FREE_BYTES);
+        self.set(&self.output, if charge <= MIN_WORKER_BYTES { charge } else { charge.min(self.budget.limit()) });
     }
 
     pub(crate) fn release(&self) {
@@ -84,7 +96,14 @@ impl BufferCharge {
     }
 
     fn set(&self, part: &Cell<u64>, bytes: u64) {
-        self.budget.used.set(self.budget.used.get() + bytes - part.replace(bytes));
+        let before = part.replace(bytes);
+        let mut share = self.budget.share.borrow_mut();
+        if bytes > before {
+            share.force_grow((bytes - before) as usize);
+        } else if bytes < before {
+            let left = share.amount() - (before - bytes) as usize;
+            share.shrink_to(left);
+        }
     }
 }
 

@@ -35,8 +35,7 @@ use tokio::sync::watch;
 use super::buffers::{BufferBudget, BufferCharge};
 use super::tls::{self, Socket};
 use super::untrusted::{MemoryCharge, UntrustedBudget};
-use crate::Limits;
-use crate::Peer;
+use crate::{Budget, Limits, Peer, PortBudgets};
 
 /// How often connections are checked, which is also the resolution of their timeouts.
 const TICK: Duration = Duration::from_secs(1);
@@ -253,16 +252,16 @@ pub(crate) struct IdleMonitor {
     active_ticks: u32,
     blocked_ticks: u32,
     max_pending_bytes: u64,
-    /// The number of open connections at which the worker starts evicting.
-    eviction_threshold: usize,
-    /// The number of open connections at which the worker stops accepting new ones.
-    capacity: usize,
+    /// The connections of all workers.
+    connection_budget: Budget,
+    workers: usize,
     untrusted_budget: Rc<UntrustedBudget>,
     buffer_budget: Rc<BufferBudget>,
 }
 
 impl IdleMonitor {
-    pub(crate) fn new(limits: &Limits) -> Self {
+    pub(crate) fn new(limits: &Limits, budgets: &PortBudgets) -> Self {
+        let workers = limits.workers.unwrap_or(1);
         let ticks = |limit: Duration| u32::try_from(limit.as_secs().max(1)).unwrap_or(u32::MAX);
         Self {
             connections: RefCell::default(),
@@ -273,20 +272,16 @@ impl IdleMonitor {
             active_ticks: ticks(limits.response_timeout),
             blocked_ticks: ticks(limits.stall_timeout),
             max_pending_bytes: limits.max_pending_bytes,
-            // actix stops accepting at the connection limit. Start evicting at 7/8 of the limit, so that new clients
-            // can still connect while the evicted connections close.
-            eviction_threshold: limits.connections_per_worker - limits.connections_per_worker / 8,
-            capacity: limits.connections_per_worker,
-            untrusted_budget: Rc::new(UntrustedBudget::new(limits.workers.unwrap_or(1))),
-            buffer_budget: Rc::new(BufferBudget::new(limits.buffer_bytes / limits.workers.unwrap_or(1))),
+            connection_budget: budgets.connections.clone(),
+            workers,
+            untrusted_budget: Rc::new(UntrustedBudget::new(workers)),
+            buffer_budget: Rc::new(BufferBudget::new(&budgets.buffers, workers)),
         }
     }
 
     /// Registers a new connection, which is monitored until the returned value is dropped.
     pub(crate) fn register_connection(self: &Rc<Self>, address: Option<IpAddr>) -> MonitoredConnection {
-        if self.connections.borrow().len() >= self.eviction_threshold {
-            self.evict_if_full();
-        }
+        self.evict_if_full();
         self.evict_if_buffers_are_too_large();
         let number = self.next.get();
         self.next.set(number + 1);
@@ -401,10 +396,17 @@ impl IdleMonitor {
     /// time to authenticate, so the newest untrusted connections are protected. They may take an eighth of the
     /// capacity, which is shared evenly among their IP addresses.
     fn evict_if_full(&self) {
+        // actix stops accepting at the connection limit. Start evicting at 7/8 of the limit, so that new clients can
+        // still connect while the evicted connections close.
+        let capacity = self.connection_budget.current_limit() / self.workers;
+        let eviction_threshold = capacity - capacity / 8;
         let connections = self.connections.borrow();
+        if connections.len() < eviction_threshold {
+            return;
+        }
         let open = || connections.values().filter(|state| !state.evicted.get());
         let count = open().count();
-        if count < self.eviction_threshold {
+        if count < eviction_threshold {
             return;
         }
         // Rank each untrusted connection by the number of newer connections from the same IP address. The connections
@@ -417,14 +419,14 @@ impl IdleMonitor {
             *newer += 1;
         }
         untrusted.sort_by_key(|(newer, _)| *newer);
-        let surplus = untrusted.iter().skip(self.eviction_threshold / 8).rev().map(|(_, state)| *state);
+        let surplus = untrusted.iter().skip(eviction_threshold / 8).rev().map(|(_, state)| *state);
         // After the unprotected untrusted connections, evict idle trusted connections, longest idle first.
         let mut idle: Vec<_> = open().filter(|state| state.is_trusted() && state.is_idle()).collect();
         idle.sort_by_key(|state| Reverse(state.ticks.get()));
         // If the worker is about to reach its connection limit, evict one connection as a last resort: of an address
         // that has an eighth of all, or else an untrusted one, even if it is among the newest.
         let mut last_resort = None;
-        if count + 1 >= self.capacity {
+        if count + 1 >= capacity {
             let mut by_address = BTreeMap::new();
             for state in open() {
                 let (connections, newest) = by_address.entry(state.address).or_insert((0, state));
@@ -434,7 +436,7 @@ impl IdleMonitor {
             let greedy = largest.filter(|(connections, _)| *connections > count / 8).map(|(_, newest)| newest);
             last_resort = greedy.or(untrusted.last().map(|(_, state)| *state));
         }
-        for state in surplus.chain(idle).chain(last_resort).take(self.eviction_threshold / 16 + 1) {
+        for state in surplus.chain(idle).chain(last_resort).take(eviction_threshold / 16 + 1) {
             state.evict();
         }
     }
@@ -463,7 +465,7 @@ mod tests {
     use super::*;
 
     fn watch(connections: usize) -> Rc<IdleMonitor> {
-        Rc::new(IdleMonitor::new(&Limits {
+        let limits = Limits {
             workers: None,
             connections_per_worker: connections,
             calls: 10,
@@ -476,7 +478,8 @@ mod tests {
             stall_timeout: Duration::from_secs(1),
             linger: Duration::from_secs(1),
             shutdown_seconds: 1,
-        }))
+        };
+        Rc::new(IdleMonitor::new(&limits, &PortBudgets::new(&limits, &crate::Ceiling::default())))
     }
 
     fn trusted(watch: &Rc<IdleMonitor>) -> MonitoredConnection {

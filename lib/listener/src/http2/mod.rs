@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::connection::stream::WatchedStream;
 use crate::connection::untrusted;
-use crate::{Budget, BudgetExceeded, BudgetShare, Peer};
+use crate::{Budget, BudgetExceeded, BudgetShare, Ceiling, Limits, Peer};
 
 /// The flow control windows: how many request bytes may wait unread per call and per connection.
 const CALL_WINDOW: u32 = 256 << 10;
@@ -42,6 +42,9 @@ const READ_AHEAD: u64 = 64 << 10;
 /// legitimate client cannot reach this limit: a call and its reset take at least 25 bytes, and the server accepts
 /// pending calls after every [`READ_AHEAD`] bytes.
 const MAX_EARLY_RESETS: usize = READ_AHEAD as usize / 8;
+/// The measured memory of an idle connection, and of an open call.
+const CONNECTION_BYTES: usize = 25 << 10;
+const CALL_BYTES: usize = 7 << 10;
 /// Responses are sent in pieces of this size, and the stall timeout restarts after each piece.
 const SEND_PIECE_BYTES: usize = 64 << 10;
 /// How long the denial of a gRPC call waits for the call's first request.
@@ -60,12 +63,19 @@ pub struct PortBudgets {
     /// The calls of all trusted connections, including watches.
     pub calls: Budget,
     untrusted_calls: Budget,
+    /// The large buffers of connections. It only counts them, too.
+    pub(crate) buffers: Budget,
 }
 
 impl PortBudgets {
-    pub(crate) fn new(connections: usize, calls: usize) -> Self {
-        let untrusted_calls = Budget::new(MAX_UNTRUSTED_CALLS);
-        Self { connections: Budget::with_ledger(connections), calls: Budget::with_ledger(calls), untrusted_calls }
+    pub(crate) fn new(limits: &Limits, ceiling: &Ceiling) -> Self {
+        let connections = limits.workers.unwrap_or(1) * limits.connections_per_worker;
+        Self {
+            connections: Budget::with_ledger(ceiling, connections, CONNECTION_BYTES),
+            calls: Budget::with_ledger(ceiling, limits.calls, CALL_BYTES),
+            untrusted_calls: Budget::new(MAX_UNTRUSTED_CALLS),
+            buffers: Budget::under(ceiling, limits.buffer_bytes, 1),
+        }
     }
 
     /// Takes a permit for a new call on a connection that already has `open` calls.

@@ -47,7 +47,12 @@ impl Codec {
     pub(super) fn encode(self, response: &impl Message) -> Bytes {
         match self {
             Self::Grpc => grpc::encode_frame(response),
-            Self::Json => response.to_json().into(),
+            Self::Json => {
+                // A buffer that grows would need twice the memory while it is copied.
+                let mut text = Vec::with_capacity(response.encoded_len() / 2 * 3);
+                response.write(&[], &mut text);
+                text.into()
+            }
         }
     }
 
@@ -123,11 +128,11 @@ impl Codec {
     ) -> Result<Bytes, Status> {
         Ok(match self {
             Self::Grpc => {
-                let beginning = [head.encode_to_vec(), R::from_keys(first).encode_to_vec()].concat();
+                let (head, keys) = (head.encode_to_vec(), R::from_keys(first).encode_to_vec());
                 let too_long =
                     |_| Status::new(Code::ResourceExhausted, "the response exceeds 2 GiB; ask for fewer keys");
-                let length = i32::try_from(beginning.len() + rest).map_err(too_long)?;
-                [&grpc::encode_length_prefix(length as u32), &beginning[..]].concat().into()
+                let length = i32::try_from(head.len() + keys.len() + rest).map_err(too_long)?;
+                [&grpc::encode_length_prefix(length as u32), &head[..], &keys[..]].concat().into()
             }
             Self::Json => {
                 let mut text = head.to_json();

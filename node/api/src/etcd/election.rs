@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use super::error::to_status;
 use super::{Call, MAX_WAIT, Reply, kv, lease, range};
 use crate::limits::Priority;
+use crate::reservation::read_for_stream;
 
 /// The TTL of the lease created for a client that supplies none, as in etcd.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
@@ -68,7 +69,8 @@ pub(super) async fn handle_resign(call: &Call, request: ProclaimRequest) -> Resu
 
 /// Handles `Leader`.
 pub(super) async fn get_election_leader(call: &Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
-    let response = read_current_leader(call, &LockName::from_etcd_name(&request.name), 0).await?;
+    let name = LockName::from_etcd_name(&request.name);
+    let response = call.reservation().scope(read_current_leader(call, &name, 0)).await?;
     if response.kv.is_none() {
         return Err(Status::new(Code::Unknown, "election: no leader"));
     }
@@ -88,22 +90,25 @@ pub(super) async fn observe_election(call: &Call, request: LeaderRequest) -> Res
     let revisions = std::collections::BTreeSet::from_iter(from.map(|from| from - 1));
     // Remember only a fingerprint of the reported leader, because its key and its value may be large.
     let reported = None::<(u64, i64)>;
-    let leaders = stream::try_unfold((call.clone(), name, watcher, revisions, reported), async |state| {
+    let leaders = stream::try_unfold((call, name, watcher, revisions, reported), async |state| {
         let (call, name, mut watcher, mut revisions, reported) = state;
         loop {
             let Some(revision) = revisions.pop_first() else {
                 revisions.extend(watcher.next_events().await.map_err(to_status)?.iter().map(|event| event.at.revision));
                 continue;
             };
-            let kv = read_current_leader(&call, &name, revision as i64).await?.kv;
+            let client = call.caller.address;
+            let read = async || read_current_leader(&call, &name, revision as i64).await;
+            let kv = Box::pin(read_for_stream(&call.app, client, read)).await?.kv;
             let leader = kv.as_ref().map(fingerprint);
             if leader.is_some() && leader != reported {
                 let response = LeaderResponse { header: call.response_header(revision), kv };
-                return Ok(Some((response, (call, name, watcher, revisions, leader))));
+                let response = call.app.event_budget.force_charge(client, call.codec.encode_stream_item(&response));
+                return Ok(Some((vec![response], (call, name, watcher, revisions, leader))));
             }
         }
     });
-    Ok(call.streaming_reply(GuardedStream::new(leaders.boxed_local(), permit)))
+    Ok(Reply::Many(GuardedStream::new(leaders.boxed_local(), permit).boxed_local()))
 }
 
 fn fingerprint(leader: &KeyValue) -> (u64, i64) {

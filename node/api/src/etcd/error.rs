@@ -127,7 +127,7 @@ impl ToStatus for ReadError {
             ReadError::Rejected(rejection) => rejection.to_status(),
             ReadError::Time(why) => Status::new(Code::OutOfRange, why.to_string()),
             ReadError::TooLarge(why) => Status::new(Code::ResourceExhausted, why),
-            ReadError::Overloaded | ReadError::Interrupted => Status::OVERLOADED,
+            ReadError::Overloaded | ReadError::NoMemory | ReadError::Interrupted => Status::OVERLOADED,
             ReadError::NoLeader(_) => Status::NO_LEADER,
             ReadError::TooStale(_) => Status::TIMEOUT,
             ReadError::Stopping => Status::STOPPED,
@@ -145,7 +145,11 @@ impl ToStatus for WriteError {
     fn to_status(self) -> Status {
         match self {
             WriteError::Rejected(rejection) => rejection.to_status(),
-            WriteError::Read(error) | WriteError::NoResults(_, error @ ReadError::Storage(_)) => error.to_status(),
+            WriteError::Read(error) => error.to_status(),
+            WriteError::NoResults(revision, error @ ReadError::Storage(_)) => {
+                let why = error.to_status().message;
+                Status::new(Code::Unknown, format!("the transaction was applied at revision {revision}: {why}"))
+            }
             WriteError::NoLeader(_) => Status::NO_LEADER,
             WriteError::Unknown => Status::TIMEOUT,
             WriteError::Overloaded => Status::OVERLOADED,

@@ -18,6 +18,7 @@ use muster_store::watch::Watcher;
 use super::error::to_status;
 use super::range::to_etcd_key_value;
 use super::{Call, Codec};
+use crate::reservation;
 
 /// The estimated memory overhead of a buffered event in bytes, on top of its encoded size.
 const EVENT_OVERHEAD: usize = 96;
@@ -94,31 +95,26 @@ impl WatchEventReader {
         let client = self.call.caller.address;
         let mut share = app.event_budget.budget().empty_share(client);
         let mut overdraft = None;
-        let mut bytes = 0;
-        let mut counted = 0;
+        share.force_grow(memory_size_excluding_shared_buffers(&self.buffered));
+        let mut bytes = encoded_size(&self.buffered);
         let large = loop {
             // Read more events. If nothing is buffered yet, first wait until the memory budget has room.
             let events = if self.buffered.is_empty() {
-                app.event_budget.run_when_capacity_allows(client, async || self.watcher.next_events().await).await?
+                reservation::read_events(&app, client, &mut self.watcher).await?
             } else if self.has_complete_revision() {
-                // A batch is ready to send, so don't wait for another event: the remaining history may have none for
-                // this watch.
-                self.watcher.next_batch_or_empty().await?
+                // A batch is ready to send, so wait neither for memory nor for another event: the remaining history may
+                // have none for this watch.
+                self.watcher.wait_until_woken().await;
+                reservation::read_events_now(&app, client, &mut self.watcher, false).await?
             } else {
-                // Only part of a revision is buffered, and it cannot be sent until the rest is read. If all watches
-                // waited for memory at this point, none could ever release any. To avoid that deadlock, one watch at a
-                // time may exceed the memory budget.
-                if overdraft.is_none() {
-                    overdraft = app.event_budget.wait_for_capacity_or_overdraft(client).await;
-                }
-                self.watcher.next_events().await?
+                reservation::read_rest_of_revision(&app, client, &mut self.watcher, &mut overdraft).await?
             };
             // Encode the new events and charge them to the budget.
+            let counted = self.buffered.len();
             self.buffered.extend(self.options.filter_and_encode_events(&self.call, &events));
-            let new = &self.buffered[counted..];
-            share.force_grow(memory_size_excluding_shared_buffers(new));
-            bytes += new.iter().map(|(_, event)| EVENT_OVERHEAD + event.len()).sum::<usize>();
-            counted = self.buffered.len();
+            drop(events);
+            share.force_grow(memory_size_excluding_shared_buffers(&self.buffered[counted..]));
+            bytes += encoded_size(&self.buffered[counted..]);
             let has_room = bytes < MAX_CATCH_UP_BYTES && app.event_budget.budget().has_capacity(client, 0);
             // If the dispatcher lags, a watch can become idle before `created_revision`. Another read would then hold
             // back the buffered events until one of its keys changes again.
@@ -132,8 +128,7 @@ impl WatchEventReader {
                 // The revision is too large to buffer, so drop its events and stream it later.
                 Some(&(revision, _)) if bytes > MAX_BUFFERED => {
                     drop(overdraft);
-                    share = app.event_budget.budget().empty_share(client);
-                    let large = Box::pin(self.measure_large_revision(revision)).await?;
+                    let large = Box::pin(self.measure_large_revision(revision, &mut share)).await?;
                     share.force_grow(memory_size_excluding_shared_buffers(&self.buffered));
                     break Some(Box::new(large));
                 }
@@ -165,10 +160,17 @@ impl WatchEventReader {
             && self.buffered.chunk_by(|a, b| a.0 == b.0).count() < MAX_CATCH_UP_REVISIONS
     }
 
-    /// Reads to the end of a revision, discarding its events and keeping only their total size.
-    async fn measure_large_revision(&mut self, revision: u64) -> Result<LargeRevision, ReadError> {
+    /// Reads to the end of a revision, discarding its events and keeping only their total size. Leaves room for the
+    /// largest piece in `share`, because sending the revision cannot wait for memory.
+    async fn measure_large_revision(
+        &mut self,
+        revision: u64,
+        share: &mut BudgetShare,
+    ) -> Result<LargeRevision, ReadError> {
         let hold = self.call.app.keyspace.pin_history(Some(revision - 1));
         let mut length = 0;
+        share.shrink_to(0);
+        share.force_grow(self.buffered.iter().map(|(_, event)| event.len()).max().unwrap_or(0));
         loop {
             let measured = self.buffered.extract_if(.., |(of, _)| *of == revision);
             length += measured.map(|(_, event)| event.len()).sum::<usize>();
@@ -183,8 +185,11 @@ impl WatchEventReader {
                     _hold: hold,
                 });
             }
-            let events = self.watcher.next_batch_or_empty().await?;
+            self.watcher.wait_until_woken().await;
+            let Call { app, caller, .. } = &self.call;
+            let events = reservation::read_events_now(app, caller.address, &mut self.watcher, true).await?;
             self.buffered.extend(self.options.filter_and_encode_events(&self.call, &events));
+            share.force_grow(encoded_size(&self.buffered).saturating_sub(share.amount()));
         }
     }
 }
@@ -238,6 +243,10 @@ impl WatchOptions {
             (event.at.revision, encode_event_cached(call, event, previous))
         })
     }
+}
+
+fn encoded_size(events: &[(u64, Bytes)]) -> usize {
+    events.iter().map(|(_, event)| EVENT_OVERHEAD + event.len()).sum()
 }
 
 fn memory_size_excluding_shared_buffers(events: &[(u64, Bytes)]) -> usize {

@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{CallMetadata, Codec, Reply, Requests};
 use crate::AppState;
+use crate::limits::grow_body_reservation;
 
 /// How long a client may take to send a request, or to read one piece of a response.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -96,7 +97,7 @@ async fn start_call(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &
         }
         let mut share = app.load_limits.start_body_memory_reservation(peer.address, 0)?;
         let only = async {
-            let mut admit = |bytes| share.try_grow(bytes).map_err(|_| Status::OVERLOADED);
+            let mut admit = |bytes| grow_body_reservation(&mut share, bytes).map_err(Status::from);
             match (inbox.next(&mut admit).await?, inbox.next(&mut admit).await?) {
                 (Some(request), None) => Ok(request),
                 _ => Err(Status::new(Code::InvalidArgument, "this call takes exactly one request")),
@@ -120,8 +121,8 @@ async fn start_call(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &
 /// Reads the next request of a stream. The client may be idle indefinitely, but not in the middle of a request.
 async fn next_request(app: &AppState, client: RemoteAddr, inbox: &mut MessageReader) -> Result<Option<Bytes>, Status> {
     let mut share = app.load_limits.start_body_memory_reservation(client, 0)?;
-    share.try_grow(inbox.buffered_len()).map_err(|_| Status::OVERLOADED)?;
-    let mut admit = |bytes| share.try_grow(bytes).map_err(|_| Status::OVERLOADED);
+    grow_body_reservation(&mut share, inbox.buffered_len())?;
+    let mut admit = |bytes| grow_body_reservation(&mut share, bytes).map_err(Status::from);
     while inbox.buffered_len() == 0 && inbox.read_chunk(&mut admit).await? {}
     timeout(STALL_TIMEOUT, inbox.next(admit)).await.map_err(|_| request_timeout_status())?
 }

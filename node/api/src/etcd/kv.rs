@@ -130,30 +130,42 @@ pub(super) async fn handle_txn(call: &Call, request: TxnRequest) -> Result<TxnRe
     // Check the permissions for the operations, and for the previous values that they return.
     let operation = Operation::Txn(txn.clone());
     call.app.gate.check_operation_access(&call.caller, &operation)?;
-    let read_keys = reads.keys();
-    let allow_reads = || read_keys.iter().try_for_each(|keys| call.app.gate.check_read_access(&call.caller, keys));
+    let reads = Arc::new(reads);
+    let queries = reads.queries();
+    let allow_reads =
+        || queries.iter().try_for_each(|query| call.app.gate.check_read_access(&call.caller, &query.keys));
     allow_reads()?;
     let (response, revision) = if txn.is_read_only() {
         // A read-only transaction bypasses the log and runs on a snapshot.
+        let reads = reads.clone();
         let read = move |reader: &Reader| reads.build_response(&txn, &reader.choose_txn_branches(&txn)?, reader);
-        let reading = Box::pin(call.read_from_snapshot(None, call.freshness_for_read(!linearizable), read)).await?;
+        let reading = call.read_from_snapshot(None, call.freshness_for_read(!linearizable), read);
+        let reading = Box::pin(call.reservation().scope(reading)).await?;
         call.app.gate.check_operation_access(&call.caller, &operation)?;
         (reading.data, reading.revision)
     } else {
         // Prevent compaction of the history, so that the results can still be read after the transaction is applied.
         let deadline = Instant::now() + call.timeout;
         let _hold = keyspace.pin_history(txn.oldest_read_revision());
-        let outcome = keyspace.propose_txn(txn.clone(), call.caller.origin(), deadline).await.map_err(to_status)?;
+        let origin = call.caller.origin();
+        let max_keys = queries.iter().map(|query| query.max_keys()).fold(0, usize::saturating_add);
+        if max_keys > 0 && !call.reservation().surely_fits(max_keys) {
+            let (txn, reads) = (txn.clone(), reads.clone());
+            let read = move |reader: &Reader| reads.build_response(&txn, &reader.preview_txn(&txn)?, reader).map(drop);
+            let check = keyspace.check_txn_results_fit(&origin, deadline, read);
+            Box::pin(call.reservation().scope(check)).await.map_err(to_status)?;
+        }
+        let outcome = keyspace.propose_txn(txn.clone(), origin, deadline).await.map_err(to_status)?;
         let revision = outcome.revision;
         // Try to build the response without reading any keys. This works for most transactions, and avoids a switch to
         // a blocking thread.
         match reads.build_response_without_reads(&txn, &outcome) {
             Ok(response) => (response, revision),
             Err(NeedsReader) => {
+                let reads = reads.clone();
                 let read = move |reader: &Reader| reads.build_response(&txn, &outcome, reader);
-                let response = Box::pin(keyspace.read_txn_results(revision, call.client_timeout, read))
-                    .await
-                    .map_err(to_status)?;
+                let response = keyspace.read_txn_results(revision, call.client_timeout, read);
+                let response = Box::pin(call.reservation().scope(response)).await.map_err(to_status)?;
                 // Check the read permissions again, because they may have been revoked in the meantime. Applying the
                 // transaction did not check them for `prev_kv`, because that flag is not in the log entry.
                 allow_reads()
@@ -271,16 +283,16 @@ fn translate_compare(compare: pb::Compare) -> Result<Compare, Status> {
 }
 
 impl TxnReads {
-    /// Returns all keys and ranges whose values the transaction may return, in either branch.
-    fn keys(&self) -> Vec<Keys> {
-        let mut keys = Vec::new();
+    /// Returns all reads whose results the transaction may return, in either branch.
+    fn queries(&self) -> Vec<&RangeQuery> {
+        let mut queries = Vec::new();
         for read in self.branches.iter().flatten() {
             match read {
-                StepRead::Step(query) => keys.extend(query.iter().map(|query| query.keys.clone())),
-                StepRead::Txn(nested) => keys.extend(nested.keys()),
+                StepRead::Step(query) => queries.extend(query.as_deref()),
+                StepRead::Txn(nested) => queries.extend(nested.queries()),
             }
         }
-        keys
+        queries
     }
 
     /// Builds the transaction's response, without its header. Uses `reader` for the keys that the steps return.

@@ -110,8 +110,8 @@ pub(super) async fn handle_lease_time_to_live(
     };
     let Some(id) = to_lease_id(request.id) else { return Ok(ended()) };
     let limit = if request.keys { usize::MAX } else { 0 };
-    let found = none_if_lease_missing(call.app.keyspace.fetch_lease_with_keys(id, None, limit, call.timeout).await)
-        .map_err(to_status)?;
+    let found = call.reservation().scope(call.app.keyspace.fetch_lease_with_keys(id, None, limit, call.timeout)).await;
+    let found = none_if_lease_missing(found).map_err(to_status)?;
     let Some((time, keys)) = found else { return Ok(ended()) };
     let keys = if request.keys { keys } else { Vec::new() };
     call.app.gate.check_leased_keys_readable(&call.caller, id, &keys)?;
@@ -125,7 +125,7 @@ pub(super) async fn handle_lease_time_to_live(
 
 /// Handles `LeaseLeases`.
 pub(super) async fn list_leases(call: &Call, _: Empty) -> Result<LeaseLeasesResponse, Status> {
-    let ids = call.app.keyspace.list_leases(call.timeout).await.map_err(to_status)?;
+    let ids = call.reservation().scope(call.app.keyspace.list_leases(call.timeout)).await.map_err(to_status)?;
     let leases = ids.iter().map(|id| Lease { id: id.0.get() as i64 }).collect();
     call.app.gate.check_lease_access(&call.caller, Access::Read, ids, call.timeout).await?;
     Ok(LeaseLeasesResponse { header: call.current_header(), leases })

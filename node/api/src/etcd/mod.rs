@@ -24,7 +24,7 @@ mod watch;
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,7 +37,7 @@ use muster_common::fair::{Account, ClientId};
 use muster_common::metrics::{LatencyHistogram, MetricsPage};
 use muster_etcd_wire::messages::{Done, Header};
 use muster_etcd_wire::{Code, Message, Method, Status};
-use muster_listener::{Budget, GuardedStream, MessageParts, Peer};
+use muster_listener::{Budget, GuardedStream, MessageParts, Peer, ResponseBudget};
 use muster_server::service::identity::NodeIdentity;
 use muster_store::model::{Freshness, ReadError, ReadResult};
 use muster_store::state::Reader;
@@ -53,6 +53,7 @@ use super::admission::{self, CallClass};
 use super::gate::{Caller, PrivilegeLevel};
 use super::limits::Priority;
 use super::observer::RequestObserver;
+use super::reservation::{Encoding, ResponseReservation};
 use super::streams;
 
 /// The etcd version that this API emulates. Clients parse it as three numbers and use it to detect features.
@@ -126,6 +127,8 @@ struct Call {
     timeout: Duration,
     /// The timeout that the client sent. Unlike `timeout`, it is not capped at [`MAX_WAIT`].
     client_timeout: Option<Duration>,
+    /// The memory for the response, if the call reads more than one key.
+    reservation: OnceLock<Arc<ResponseReservation>>,
 }
 
 /// Whether a method is a health check.
@@ -264,7 +267,8 @@ async fn authorize_and_run_call<R>(
     // Run the handler.
     let stream_caller =
         matches!(method, Method::Watch | Method::LeaseKeepAlive | Method::Observe).then(|| caller.clone());
-    let call = Call { app: app.clone(), codec, caller, timeout, client_timeout: head.timeout };
+    let call =
+        Call { app: app.clone(), codec, caller, timeout, client_timeout: head.timeout, reservation: OnceLock::new() };
     let reply = match (method, requests) {
         (Method::Watch, Requests::Many(requests)) => watch::serve_watch_stream(call, requests),
         (_, Requests::Many(requests)) => lease::handle_lease_keep_alive(call, requests),
@@ -424,6 +428,14 @@ impl Call {
         scanned.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))?.map_err(to_status)
     }
 
+    fn reservation(&self) -> &Arc<ResponseReservation> {
+        let encoding = match self.codec {
+            Codec::Grpc => Encoding::Protobuf,
+            Codec::Json => Encoding::Json,
+        };
+        self.reservation.get_or_init(|| ResponseReservation::new(&self.app, self.caller.address, encoding))
+    }
+
     fn response_header(&self, revision: u64) -> Option<Header> {
         response_header(&self.app.identity, revision)
     }
@@ -451,7 +463,13 @@ impl Call {
             return self.unary_reply(&response);
         }
         let codec = self.codec;
-        let encoded = world::spawn_blocking(move || codec.encode(&response)).await;
+        // The results stay charged even if the call is canceled while they are encoded.
+        let reservation = self.reservation().clone();
+        let encoded = world::spawn_blocking(move || {
+            let _reservation = reservation;
+            codec.encode(&response)
+        })
+        .await;
         self.encoded_reply(encoded.map_err(|error| Status::new(Code::Unknown, error.to_string()))?)
     }
 
@@ -460,7 +478,11 @@ impl Call {
         // assume that the call had no effect.
         let unread =
             |_| Status::new(Code::Unknown, "call completed, but its response was dropped: too many unread responses");
-        self.app.response_budget.try_charge(self.caller.address, response).map(Reply::One).map_err(unread)
+        let charged = match self.reservation.get() {
+            Some(reservation) => reservation.charge_response(response),
+            None => self.app.response_budget.try_charge(self.caller.address, response),
+        };
+        charged.map(Reply::One).map_err(unread)
     }
 
     /// Like [`Self::unary_reply`], for a call without side effects. If the response does not fit the memory budget,
@@ -480,7 +502,9 @@ impl Call {
         let encode = move |response: M| {
             let events = events.clone();
             async move {
-                events.wait_for_capacity(address, response.encoded_len()).await;
+                if ResponseBudget::is_large_enough_to_charge(response.encoded_len()) {
+                    events.wait_for_capacity(address).await;
+                }
                 Ok(vec![events.force_charge(address, codec.encode_stream_item(&response))])
             }
         };

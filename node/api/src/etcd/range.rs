@@ -56,8 +56,6 @@ struct RemainingKeys {
     bytes: usize,
     /// The last key of the first piece.
     after: Option<Bytes>,
-    /// The protobuf size of the first piece, in bytes.
-    first_bytes: usize,
 }
 
 /// Caches the key counts of recent listings.
@@ -111,13 +109,14 @@ pub(super) async fn handle_range(call: &Call, request: RangeRequest) -> Result<R
         let kvs = std::mem::take(&mut first.kvs);
         codec.encode_key_list_start(first, kvs, rest.bytes)
     };
-    let (beginning, rest, revision) = Box::pin(read_first_piece(call, &query, encode)).await?;
+    let (beginning, rest, revision) =
+        Box::pin(call.reservation().scope(read_first_piece(call, &query, encode))).await?;
     let beginning = beginning?;
     if rest.keys == 0 {
         return call.encoded_reply(beginning).map_err(|_| Status::OVERLOADED);
     }
     let encode = Arc::new(move |kvs, is_last| codec.encode_next_keys::<RangeResponse>(kvs, is_last));
-    let pieces = stream_remaining_pieces(call, query, &rest, revision, hold, encode)?;
+    let pieces = stream_remaining_pieces(call, query, &rest, revision, hold, encode, beginning.len())?;
     Ok(Reply::Long(stream::iter([Ok(beginning)]).chain(pieces).boxed_local()))
 }
 
@@ -141,15 +140,17 @@ pub(super) async fn reply_with_deleted_values(
             format!("the keys were deleted, but returning their values failed: {}", status.message),
         )
     };
-    let (first, rest) = call.read_from_snapshot(None, Freshness::default(), read).await.map_err(applied)?.data;
+    let read = call.app.keyspace.read_txn_results(revision, call.client_timeout, read);
+    let (first, rest) = call.reservation().scope(read).await.map_err(to_status)?;
     call.app.gate.check_read_access(&call.caller, &query.keys).map_err(|denial| applied(denial.into()))?;
     if rest.keys == 0 {
         return call.unary_reply(&DeleteRangeResponse { prev_kvs: first.kvs, ..response });
     }
     let codec = call.codec;
     let encode = Arc::new(move |kvs, is_last| codec.encode_next_keys::<DeleteRangeResponse>(kvs, is_last));
-    let pieces = stream_remaining_pieces(call, query, &rest, revision - 1, hold, encode).map_err(applied)?;
     let beginning = codec.encode_key_list_start(response, first.kvs, rest.bytes).map_err(applied)?;
+    let pieces = stream_remaining_pieces(call, query, &rest, revision - 1, hold, encode, beginning.len());
+    let pieces = pieces.map_err(applied)?;
     Ok(Reply::Long(stream::iter([Ok(beginning)]).chain(pieces.map_err(applied)).boxed_local()))
 }
 
@@ -166,9 +167,10 @@ pub(super) async fn handle_range_stream(call: &Call, request: RangeRequest) -> R
         let kvs = std::mem::take(&mut last.kvs);
         (encode(&last, kvs, rest.keys == 0), last)
     };
-    let ((first, last), rest, revision) = read_first_piece(call, &query, encode_first).await?;
+    let ((first, last), rest, revision) =
+        call.reservation().scope(read_first_piece(call, &query, encode_first)).await?;
     let encode_next = Arc::new(move |kvs, is_last| encode(&last, kvs, is_last));
-    let pieces = stream_remaining_pieces(call, query, &rest, revision, hold, encode_next)?;
+    let pieces = stream_remaining_pieces(call, query, &rest, revision, hold, encode_next, first.len())?;
     let responses = stream::once(future::ok(first)).chain(pieces).map_ok(|piece| vec![piece]);
     Ok(Reply::Many(responses.boxed_local()))
 }
@@ -201,8 +203,8 @@ async fn read_first_piece<T: Send + 'static>(
     Ok((response, rest, query.revision().unwrap_or(reading.revision)))
 }
 
-/// Streams the keys that come after the first piece, one piece at a time. Reserves memory for one piece up front, and
-/// fails if that exceeds the client's budget.
+/// Streams the keys that come after the first piece, one piece at a time. Keeps the memory of the first piece, which
+/// has `first_bytes`, for the others.
 fn stream_remaining_pieces(
     call: &Call,
     query: RangeQuery,
@@ -210,9 +212,9 @@ fn stream_remaining_pieces(
     revision: u64,
     hold: HistoryGuard,
     encode: PieceEncoder,
+    first_bytes: usize,
 ) -> Result<Messages, Status> {
-    let share = call.app.response_budget.budget().try_acquire(call.caller.address, rest.first_bytes);
-    let share = share.map_err(|_| Status::OVERLOADED)?;
+    let share = call.reservation().take_share(first_bytes).map_err(|_| Status::OVERLOADED)?;
     let pieces = stream::try_unfold(
         (call.clone(), Arc::new(query), encode, rest.after.clone(), rest.keys),
         move |(call, query, encode, after, left)| async move {
@@ -255,6 +257,15 @@ impl RangeQuery {
 
     pub(super) fn revision(&self) -> Option<u64> {
         (self.request.revision > 0).then_some(self.request.revision as u64)
+    }
+
+    /// Returns the most keys that the response can have.
+    pub(super) fn max_keys(&self) -> usize {
+        match self.keys {
+            _ if self.request.count_only => 0,
+            Keys::One(_) => 1,
+            Keys::Prefix(_) | Keys::Range { .. } => self.limit(),
+        }
     }
 
     fn limit(&self) -> usize {
@@ -332,15 +343,13 @@ impl RangeQuery {
                 } else {
                     rest.keys += 1;
                     let value_len = if self.request.keys_only { 0 } else { row.value_len() };
-                    rest.bytes += protobuf_field_size(
-                        row_to_key_value(row, false)?.encoded_len() + protobuf_field_size(value_len),
-                    );
+                    let kv = to_etcd_key_value(Bytes::copy_from_slice(row.key), row.without_value());
+                    rest.bytes += protobuf_field_size(kv.encoded_len() + protobuf_field_size(value_len));
                 }
             }
             Ok(Continue(()))
         })?;
         rest.after = response.kvs.last().map(|last| last.key.clone());
-        rest.first_bytes = bytes;
         // If the limit cut the scan short, the count must still cover the whole range.
         let Some(first_omitted) = first_omitted else { return Ok((response, rest)) };
         response.more = true;
@@ -365,7 +374,9 @@ impl RangeQuery {
         let keep_first = |response: &mut RangeResponse| {
             response.kvs.sort_by(|a, b| self.compare_for_sort(a, b));
             response.more |= response.kvs.len() > self.limit();
-            response.kvs.truncate(self.limit());
+            for dropped in response.kvs.drain(self.limit().min(response.kvs.len())..) {
+                moment.forget_result(dropped.key.len() + dropped.value.len());
+            }
             response.kvs.iter().map(memory_size).sum()
         };
         // Queues and elections ask for the first or the last key of a prefix. Read only that key's value.
@@ -392,7 +403,7 @@ impl RangeQuery {
             && let [only] = &mut response.kvs[..]
         {
             moment.scan(&Keys::One(only.key.clone()), None, |row| {
-                only.value = row.read()?.value;
+                only.value = row.read_result(true)?.value;
                 Ok(Break(()))
             })?;
         }
@@ -431,7 +442,7 @@ impl KeyCountCache {
 }
 
 fn row_to_key_value(row: KeyRow<'_>, with_value: bool) -> Result<KeyValue, ReadError> {
-    let found = if with_value { row.read()? } else { row.without_value() };
+    let found = row.read_result(with_value)?;
     Ok(to_etcd_key_value(Bytes::copy_from_slice(row.key), found))
 }
 

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
 use crate::AppState;
-use crate::limits::Overloaded;
+use crate::limits::grow_body_reservation;
 
 /// The size limit for small JSON bodies that have only a few short fields.
 pub(super) const MAX_SMALL_JSON_BYTES: usize = 4 << 10;
@@ -136,7 +136,7 @@ async fn collect_chunks(
 ) -> Result<Bytes, ApiError> {
     let Some(first) = payload.next().await else { return Ok(Bytes::new()) };
     let first = first.map_err(truncated_body_error)?;
-    share.try_grow(first.len()).map_err(Overloaded::from)?;
+    grow_body_reservation(share, first.len())?;
     if declared == Some(first.len() as u64) {
         // `first` is a slice of the connection's read buffer. Copy a small body, so that the connection can reuse that
         // buffer.
@@ -151,7 +151,7 @@ async fn collect_chunks(
         }
         let Some(piece) = payload.next().await else { return Ok(body.freeze()) };
         let piece = piece.map_err(truncated_body_error)?;
-        share.try_grow(piece.len()).map_err(Overloaded::from)?;
+        grow_body_reservation(share, piece.len())?;
         if body.capacity() - body.len() < piece.len() && body.len() >= declared / PREALLOCATION_DIVISOR {
             // Enough of the body has arrived to trust `Content-Length`, so allocate the full size now.
             body.reserve(declared.saturating_sub(body.len()));
@@ -182,7 +182,7 @@ mod tests {
         });
         let mut payload: dev::Payload = dev::Payload::Stream { payload: Box::pin(pieces) };
         let payload = Payload::from_request(&TestRequest::default().to_http_request(), &mut payload).await.unwrap();
-        let admission = LoadLimits::new(16 << 20);
+        let admission = LoadLimits::new(&muster_listener::Ceiling::default(), 16 << 20);
         let length = mib << 20;
         let mut share = admission.start_body_memory_reservation(None, length).unwrap();
         let since = tokio::time::Instant::now();

@@ -281,10 +281,11 @@ impl From<WriteError> for ApiError {
             WriteError::ConditionFailed { current } => return Self::condition_failed(current),
             WriteError::Rejected(rejection) => return Self { message, ..rejection.into() },
             WriteError::Read(error) => return error.into(),
-            WriteError::NoResults(_, error @ ReadError::Storage(_)) => return error.into(),
-            // The write was applied, so it must not be reported as `not_applied`.
-            WriteError::NoResults(_, error) => {
-                return Self { message, outcome: Some(Outcome::Unknown), ..error.into() };
+            // The write was applied, so it gets no status that clients take for a refusal, whatever the cause is.
+            WriteError::NoResults(revision, error) => {
+                let Self { message: why, cause, .. } = Self::from(error);
+                let message = format!("the transaction was applied at revision {revision}, but has no results: {why}");
+                return Self { cause, ..Self::new(ErrorCode::Internal, message) }.at_revision(revision);
             }
             WriteError::IdempotencyMismatch => ErrorCode::IdempotencyMismatch,
             WriteError::NoLeader(_) => ErrorCode::NoLeader,
@@ -337,7 +338,9 @@ impl From<ReadError> for ApiError {
             ReadError::Rejected(rejection) => rejection.into(),
             ReadError::Time(_) => Self::bad_request(message),
             ReadError::TooLarge(_) => Self::new(ErrorCode::TooLarge, message),
-            ReadError::Overloaded | ReadError::Interrupted => Self::new(ErrorCode::Overloaded, message),
+            ReadError::Overloaded | ReadError::NoMemory | ReadError::Interrupted => {
+                Self::new(ErrorCode::Overloaded, message)
+            }
             ReadError::NoLeader(_) => Self::new(ErrorCode::NoLeader, message),
             ReadError::TooStale(_) => Self::new(ErrorCode::TooStale, message),
             ReadError::NotReady(_) | ReadError::Stopping => Self::new(ErrorCode::NotReady, message),
@@ -391,6 +394,25 @@ mod tests {
             ApiError::from(AdminError::Timeout("late".to_owned())).with_write_outcome().outcome,
             Some(Outcome::Unknown)
         );
+    }
+
+    #[test]
+    fn an_applied_write_without_results_gets_500_and_its_revision() {
+        let causes = [
+            ReadError::TooLarge(reason()),
+            ReadError::NoMemory,
+            Rejection::Compacted { oldest: 9 }.into(),
+            Rejection::Denied(AccessError::Keys).into(),
+            ReadError::Storage("/data/state.7: bad checksum".to_owned()),
+        ];
+        for cause in causes {
+            let error = ApiError::from(WriteError::NoResults(7, cause)).with_write_outcome();
+            assert_eq!(
+                (error.status().as_u16(), error.outcome, error.revision),
+                (500, Some(Outcome::Unknown), Some(7))
+            );
+            assert!(error.message.contains("applied at revision 7") && !error.message.contains("/data"), "{error:?}");
+        }
     }
 
     #[test]

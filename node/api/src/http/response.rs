@@ -16,6 +16,8 @@ use muster_store::model::{Page, ReadResult, Versioned};
 use serde::Serialize;
 use uuid::Uuid;
 
+use crate::reservation::ResponseReservation;
+
 /// `Muster-Node`.
 pub(super) const NODE: HeaderName = HeaderName::from_static(muster::NODE);
 /// `Muster-Cluster`.
@@ -45,6 +47,29 @@ pub(super) fn json<T: Serialize>(status: StatusCode, body: &T) -> HttpResponse {
 /// A response with status 200 and a JSON body.
 pub(super) fn ok_json<T: Serialize>(body: &T) -> HttpResponse {
     json(StatusCode::OK, body)
+}
+
+/// Like [`ok_json`], for results that were read under `reservation`. The body keeps its part of the reservation until
+/// the client has read it.
+///
+/// # Errors
+/// If the body is larger than expected, and the budget has no room for the rest.
+pub(super) fn reserved_json<T: Serialize>(
+    body: &T,
+    reservation: &ResponseReservation,
+) -> Result<HttpResponse, TooMuchUnread> {
+    // A buffer that grows would need twice the memory while it is copied.
+    let mut bytes = Vec::with_capacity(reservation.buffer_size().max(128));
+    if serde_json::to_writer(&mut bytes, body).is_err() {
+        return Ok(HttpResponse::InternalServerError().finish());
+    }
+    let bytes = Bytes::from(bytes);
+    let mut response = HttpResponse::Ok();
+    response.insert_header((header::CONTENT_TYPE, JSON));
+    if !ResponseBudget::is_large_enough_to_share(&bytes) {
+        return Ok(response.body(bytes));
+    }
+    Ok(response.body(ResponseBudget::body_from_charged_bytes(reservation.charge_response(bytes)?)))
 }
 
 /// Counts the response's body against the memory budget in `outgoing` until the client has read it.

@@ -109,7 +109,7 @@ impl BoundSocket {
         let (in_use, released) = mpsc::channel(1);
         let app = Arc::new(AppState { _in_use: Some(in_use), ..app });
         app.inspector.set_handler(Arc::<AppState>::downgrade(&app));
-        tasks::spawn(refresh_staleness(Arc::downgrade(&app)));
+        tasks::spawn(run_every_second(Arc::downgrade(&app)));
         tasks::spawn(activity::sample_periodically(Arc::downgrade(&app)));
         tasks::spawn(etcd::end_streams_without_leader(Arc::downgrade(&app)));
         tasks::spawn(security::keep_auth_enabled(Arc::downgrade(&app)));
@@ -160,7 +160,8 @@ impl BoundSocket {
             is_enabled || (!keyspace.has_applied_entries() && keyspace.any_member_has_auth_enabled())
         };
         let needs_login = Some(Arc::new(needs_login) as _);
-        let site = SiteConfig { add_headers, needs_login, has_users: true, grpc, http2_refusal, ..site };
+        let ceiling = app.ceiling.clone();
+        let site = SiteConfig { add_headers, needs_login, has_users: true, grpc, http2_refusal, ceiling, ..site };
         let (server, port) = muster_listener::serve(self.listener, limits, site, routes)?;
         app.report_budgets(port);
         let handle = server.handle();
@@ -229,11 +230,16 @@ impl RunningServer {
     }
 }
 
-/// Refreshes the staleness bound reported in `Muster-Staleness-Ms` once a second. Otherwise only reads would refresh
-/// it, and the first read after an idle period would report a large staleness.
-async fn refresh_staleness(app: Weak<AppState>) {
+/// Does the client port's periodic work until the server has stopped.
+async fn run_every_second(app: Weak<AppState>) {
     while let Some(app) = app.upgrade() {
+        // Refresh the bound in `Muster-Staleness-Ms`. Otherwise only reads would refresh it, and the first read after an
+        // idle period would report a large staleness.
         app.keyspace.request_freshness_check();
+        // Only new events push old ones out of the caches, so watches could wait forever for the memory of a cache.
+        if app.event_budget.budget().is_nearly_exhausted() {
+            app.keyspace.drop_cached_events();
+        }
         drop(app);
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

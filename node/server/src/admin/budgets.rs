@@ -19,7 +19,7 @@ impl Reporter {
             let advice = "Check whether a client leaks them. Otherwise spread the clients over more nodes, or see \
                 \"Budgets\" in docs/reference/limits.md.";
             let owner = || self.find_owner(budget.largest_client()?);
-            all.extend(warn_if_nearly_full(name, budget.used(), budget.limit(), owner, advice));
+            all.extend(warn_if_nearly_full(name, budget.used(), budget.current_limit().max(1), owner, advice));
         }
 
         let state = self.storage.state();

@@ -20,6 +20,7 @@
 //! - Subscribers always see the latest state, but are woken only when the [`DiskSpace`] level changes.
 
 pub mod reads;
+pub mod reservation;
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};

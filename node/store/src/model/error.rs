@@ -64,6 +64,9 @@ pub enum ReadError {
     /// Too many reads are waiting for the leader.
     #[error("too many reads are waiting for the leader; retry later")]
     Overloaded,
+    /// The memory budget has no room for the results now.
+    #[error("this node has no memory left for large responses; retry later, or read less at a time")]
+    NoMemory,
     /// The scan was aborted because it exceeded its work limit or because the client disconnected.
     #[error("the scan was interrupted; retry a little later")]
     Interrupted,

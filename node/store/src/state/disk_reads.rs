@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{Reader, ScanBudget, State};
 use crate::disk::reads::{DiskReadable, DiskReads};
+use crate::disk::reservation;
 use crate::model::{ReadError, Versioned};
 use crate::trace::{self, Phase};
 
@@ -28,7 +29,8 @@ impl DiskReadable for State {
 
 impl DiskReads<State> {
     /// Runs `read` on a snapshot, without a timeout. `read` may be called twice, because a scan that turns out to be
-    /// long is restarted on another thread. Dropping the future cancels the scan.
+    /// long is restarted on another thread. Dropping the future cancels the scan. The results are charged to the
+    /// [current reservation](reservation::scope).
     pub async fn scan<T: Send + 'static>(
         &self,
         read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
@@ -38,9 +40,12 @@ impl DiskReads<State> {
         let attempt = |permit, bytes| {
             let read = read.clone();
             let budget = ScanBudget::new(bytes);
+            let reservation = reservation::current();
             async move {
                 let _cancel = CancelOnDrop(budget.clone());
-                self.run_on_blocking_thread(permit, move |state| read(&state.reader()?.with_budget(budget))).await
+                let read =
+                    move |state: &State| read(&state.reader()?.with_budget(budget).with_reservation(reservation));
+                self.run_on_blocking_thread(permit, read).await
             }
         };
         if self.scans.is_exhausted() {

@@ -67,7 +67,7 @@ pub use offline::StateSummary;
 use read::ClusterRows;
 pub(crate) use read::read_applied_state;
 pub(crate) use reader::ScanBudget;
-pub use reader::{KeyRow, Reader, RevisionView, Version};
+pub use reader::{KeyRow, MAX_RESULTS, Reader, RevisionView, Version};
 
 use crate::engine::Engine;
 use crate::error::StateError;

@@ -1,11 +1,13 @@
 //! The limits for writes hold over both APIs.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
+use muster_api::Outcome;
 use muster_api::txn::{Operation, OperationResult};
-use muster_e2e::etcd::{connect, put};
+use muster_e2e::cli::muster_reading;
+use muster_e2e::etcd::{connect, prefix, put};
 use muster_e2e::{Cluster, Plan};
 use muster_etcd_wire::messages::*;
-use muster_etcd_wire::{Method, Status};
+use muster_etcd_wire::{Code, Method, Status};
 use serde_json::json;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,4 +72,50 @@ async fn only_musters_api_takes_large_transactions_by_default() {
         results.iter().filter(|it| matches!(it, OperationResult::Get(it) if it.is_some() == is_found)).count()
     };
     assert_eq!((results.len(), count(true), count(false)), (4_096, 1_364, 1_366));
+}
+
+/// Returns a transaction that increments `count`, runs `first`, and then reads `key` 40 times.
+fn count_and_read(first: &[serde_json::Value], key: &str) -> serde_json::Value {
+    let (increment, reads) = ([json!({"increment": {"key": "count"}})], vec![json!({"get": {"key": key}}); 40]);
+    json!({"then": ([&increment[..], first, &reads].concat())})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_whose_results_cannot_fit_is_refused_before_it_writes() {
+    let cluster = Cluster::start(1).await;
+    let (http, url) = (&cluster.http, cluster.nodes[0].url("/txn"));
+    let txn = count_and_read(&[], "large");
+    let first = http.post(&url, &txn).header("Idempotency-Key", "first").ok().await.revision();
+    let client = connect(cluster.endpoint(0)).await.unwrap();
+    let latest = put(&client, "large", vec![0; 1 << 20], 0).await;
+
+    assert_eq!(http.post(&url, &txn).expect(413).await.error().outcome, Some(Outcome::NotApplied));
+    let mut success: Vec<RequestOp> = vec![prefix("large").into(); 70];
+    success.push(PutRequest { key: "count".into(), ..Default::default() }.into());
+    let refusal = client.call_unary::<Done>(Method::Txn, &TxnRequest { success, ..Default::default() }).await;
+    assert_eq!(refusal.unwrap_err().code, Code::ResourceExhausted);
+    assert_eq!(http.post(&url, &txn).header("Idempotency-Key", "first").ok().await.revision(), first, "a retry");
+
+    let after_delete = count_and_read(&[json!({"delete_prefix": {"prefix": "l"}})], "large");
+    assert_eq!(http.post(&url, &after_delete).ok().await.revision(), latest as u64 + 1, "nothing else was written");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_applied_transaction_whose_results_do_not_fit_has_an_unknown_outcome() {
+    let cluster = Cluster::start(1).await;
+    let value = "v".repeat(1 << 20);
+    let txn = count_and_read(&[json!({"put": {"key": "new", "text": value}})], "new");
+    let response = cluster.http.post(cluster.nodes[0].url("/txn"), &txn).expect(500).await;
+    assert_eq!((response.error().outcome, response.revision()), (Some(Outcome::Unknown), 2));
+
+    let run = muster_reading(&["--endpoint", &cluster.endpoint(0), "txn"], txn.to_string().as_bytes()).await;
+    assert!(run.exits(6).err.contains("applied at revision 3"));
+    assert_eq!(cluster.http.get(cluster.nodes[0].url("/kv/count")).ok().await.text(), "2", "retries add nothing");
+
+    let mut success: Vec<RequestOp> = vec![prefix("etcd").into(); 70];
+    success.insert(0, PutRequest { key: "etcd".into(), value: value.into(), ..Default::default() }.into());
+    let client = connect(cluster.endpoint(0)).await.unwrap();
+    let error =
+        client.call_unary::<Done>(Method::Txn, &TxnRequest { success, ..Default::default() }).await.unwrap_err();
+    assert!(error.code == Code::Unknown && error.message.contains("applied at revision 4"), "{error}");
 }

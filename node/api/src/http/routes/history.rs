@@ -18,6 +18,7 @@ use crate::http::error::ApiError;
 use crate::http::openapi::{params, responses::*};
 use crate::http::query::Query;
 use crate::http::{body, caller, response};
+use crate::reservation::{Encoding, ResponseReservation};
 
 /// List the changes of a key.
 #[cfg_attr(test, utoipa::path(
@@ -46,9 +47,9 @@ pub(super) async fn get_key_history(
     let allow = || app.gate.check_token_and_read_access(&caller(request), &Keys::One(key.clone()));
     allow()?;
     let permit = acquire_revision_wait_permit(app, request, freshness)?;
-    let reading = app
-        .keyspace
-        .list_key_versions(key.clone(), revision, limit, freshness, timeout)
+    let reservation = ResponseReservation::new(app, request.peer_addr(), Encoding::Json);
+    let reading = reservation
+        .scope(app.keyspace.list_key_versions(key.clone(), revision, limit, freshness, timeout))
         .await
         .map_err(|error| ApiError::failed_read(app, freshness, error))?;
     drop(permit);
@@ -64,9 +65,9 @@ pub(super) async fn get_key_history(
         Some(((revision, _), ..)) if *more => Some(revision - 1),
         Some(_) | None => None,
     };
-    let mut response = response::ok_json(&History { events: events.collect(), next });
+    let mut response = response::reserved_json(&History { events: events.collect(), next }, &reservation)?;
     response::set_freshness_headers(response.headers_mut(), &reading);
-    Ok(response::charge_to_memory_budget(response, request, &app.response_budget)?)
+    Ok(response)
 }
 
 /// Drop the history before a revision.

@@ -26,6 +26,7 @@ use crate::http::openapi::{params, responses::*};
 use crate::http::query::Query;
 use crate::http::{authenticate, begin_long_wait, body, caller, idempotency, response};
 use crate::limits::WaitPermit;
+use crate::reservation::{Encoding, ResponseReservation};
 
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
@@ -132,7 +133,10 @@ async fn long_poll_key(
         if is_over || !conditions.matches_client_copy(reading.data.as_ref().map(|found| found.modify_revision)) {
             return Ok(reading);
         }
-        is_over = !app.keyspace.wait_for_key_change(key.clone().into(), reading.revision, until, timeout).await?;
+        // Don't keep the value during the wait. Each poll may have its own copy.
+        let revision = reading.revision;
+        drop(reading);
+        is_over = !app.keyspace.wait_for_key_change(key.clone().into(), revision, until, timeout).await?;
     }
 }
 
@@ -292,22 +296,23 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
         wanted.revision = Some(app.keyspace.find_revision_at_time(time, timeout).await?);
     }
     let permit = acquire_revision_wait_permit(app, request, freshness)?;
+    let reservation = ResponseReservation::new(app, request.peer_addr(), Encoding::Json);
     let reading = match delimiter.clone() {
-        Some(delimiter) => app.keyspace.list_level(wanted, delimiter.into(), freshness, timeout).await,
-        None => app.keyspace.list(wanted, freshness, timeout).await,
+        Some(delimiter) => {
+            reservation.scope(app.keyspace.list_level(wanted, delimiter.into(), freshness, timeout)).await
+        }
+        None => reservation.scope(app.keyspace.list(wanted, freshness, timeout)).await,
     };
     let reading = reading.map_err(|error| ApiError::failed_read(app, freshness, error))?;
     drop(permit);
     allow()?;
-    // Check the memory budget before encoding the page as JSON, because encoding is much more expensive than reading.
-    app.response_budget.check_capacity(request.peer_addr(), reading.data.size() / 3 * 4)?;
     let mut page = response::to_api_page(&reading.data, keys_only);
     page.prefixes = delimiter.map(|_| reading.data.prefixes.iter().cloned().map(Key::from).collect());
-    let mut response = response::ok_json(&page);
+    let mut response = response::reserved_json(&page, &reservation)?;
     response::set_freshness_headers(response.headers_mut(), &reading);
     let oldest = app.keyspace.history_range().oldest_readable_revision();
     response.headers_mut().insert(response::OLDEST_REVISION, oldest.into());
-    Ok(response::charge_to_memory_budget(response, request, &app.response_budget)?)
+    Ok(response)
 }
 
 /// Returns a wait permit if the read must wait for a revision that this node does not have yet. Such a read may wait

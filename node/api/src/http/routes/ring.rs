@@ -163,7 +163,7 @@ pub(super) async fn list_ring_keys(app: &AppState, request: &HttpRequest) -> Res
     let allows_partial = query.take_bool("partial")?;
     query.reject_unknown_parameters()?;
     let KeyPage { keys, next, slots_without_quorum: missing } =
-        app.ring_queue.list(app.ring.list_keys(prefix.clone(), after, limit)).await?;
+        app.ring_queue.list(limit, app.ring.list_keys(prefix.clone(), after, limit)).await?;
     allow()?;
     if !missing.is_empty() && !allows_partial {
         let message = format!(

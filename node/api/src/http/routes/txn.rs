@@ -12,11 +12,14 @@ use muster_api::txn::{
     OperationResult, Relation, TxnResponse, {self as json},
 };
 use muster_api::{ErrorCode, Key};
+use muster_store::disk::reservation::Reservation;
 use muster_store::model::kv::transaction::TxnError;
 use muster_store::model::{
     Compare, Field, Increment, Keys, Operation, PageQuery, Put, ReadError, Rejection, Step, StepResult, Txn, TxnResult,
     WriteError,
 };
+use muster_store::state::Reader;
+use tokio::time::Instant;
 
 use super::kv::{self, WriteOptions};
 use super::lease;
@@ -27,7 +30,13 @@ use crate::http::error::ApiError;
 use crate::http::openapi::{params, responses::*};
 use crate::http::query::{self, Query};
 use crate::http::{body, caller, response};
+use crate::reservation::{Encoding, ResponseReservation};
 use crate::state::WriteLimits;
+
+/// A page of a listing is never larger than this many of the largest values.
+const MAX_VALUES_PER_PAGE: usize = 4;
+/// The size of the result of a write in JSON.
+const WRITE_RESULT_BYTES: usize = 48;
 
 /// Run a transaction.
 #[cfg_attr(test, utoipa::path(
@@ -36,7 +45,7 @@ use crate::state::WriteLimits;
     request_body = muster_api::txn::Txn,
     responses(
         (status = 200, body = TxnResponse, description = "One of the branches ran."),
-        BadRequest, NotFound, Conflict, Gone, TooLarge, Overloaded, Unavailable, Timeout, DiskFull,
+        BadRequest, NotFound, Conflict, Gone, TooLarge, Overloaded, Internal, Unavailable, Timeout, DiskFull,
     ),
 ))]
 pub(super) async fn handle_txn(
@@ -58,7 +67,10 @@ pub(super) async fn handle_txn(
     let given = body::parse_json(&body)?;
     let txn = Arc::new(validate_txn(given, limits)?);
     check_prefix_count(&txn, app.etcd_limits.txn_operations)?;
-    let done = authorize_and_run(app, request, &txn, options).await?;
+    let reservation = ResponseReservation::new(app, request.peer_addr(), Encoding::Json);
+    reservation.reserve(txn.then.len().max(txn.otherwise.len()) * WRITE_RESULT_BYTES)?;
+    let needs_preview = !txn.is_read_only() && !reservation.surely_fits(max_values_read(&txn));
+    let done = reservation.scope(authorize_and_run(app, request, &txn, options, needs_preview)).await?;
     let results =
         txn.executed_steps(&done.path).into_iter().zip(&done.results).map(|(step, result)| match (step, result) {
             (Step::Put(_), StepResult::Existed(count)) => OperationResult::Put { created: *count == 0 },
@@ -74,16 +86,24 @@ pub(super) async fn handle_txn(
             }
         });
     let succeeded = done.path.first() == Some(&true);
-    let mut response =
-        response::ok_json(&TxnResponse { succeeded, revision: done.revision, results: results.collect() });
+    let body = TxnResponse { succeeded, revision: done.revision, results: results.collect() };
+    let mut response = match response::reserved_json(&body, &reservation) {
+        Ok(response) => response,
+        Err(unread) if txn.is_read_only() => return Err(unread.into()),
+        Err(_) => return Err(WriteError::NoResults(done.revision, ReadError::NoMemory).into()),
+    };
     response::set_revision_header(response.headers_mut(), done.revision);
-    response::charge_to_memory_budget(response, request, &app.response_budget).map_err(|unread| {
-        if txn.is_read_only() {
-            unread.into()
-        } else {
-            WriteError::NoResults(done.revision, ReadError::Overloaded).into()
-        }
-    })
+    Ok(response)
+}
+
+/// Returns how many of the largest values the results of a transaction can amount to.
+fn max_values_read(txn: &Txn) -> usize {
+    let values = |step: &Step| match step {
+        Step::Read(PageQuery { keys: Keys::One(_), .. }) => 1,
+        Step::Read(query) => query.limit.min(MAX_VALUES_PER_PAGE),
+        _ => 0,
+    };
+    txn.then.iter().map(values).sum::<usize>().max(txn.otherwise.iter().map(values).sum())
 }
 
 /// Add to the number in a key.
@@ -123,7 +143,7 @@ pub(super) async fn increment_key(
     }
     let then = vec![Step::Increment(Increment { key: key.clone().into(), by, ttl_ms })];
     let txn = Arc::new(Txn { then, ..Txn::default() });
-    let TxnResult { revision, results, .. } = authorize_and_run(app, request, &txn, options).await?;
+    let TxnResult { revision, results, .. } = authorize_and_run(app, request, &txn, options, false).await?;
     let [StepResult::Sum(sum)] = results[..] else { return Err(WriteError::IdempotencyMismatch.into()) };
     let mut response = response::ok_json(&IncrementResponse { key, revision, sum });
     response.headers_mut().insert(header::ETAG, response::etag(revision));
@@ -136,11 +156,19 @@ async fn authorize_and_run(
     request: &HttpRequest,
     txn: &Arc<Txn>,
     options: WriteOptions,
+    needs_preview: bool,
 ) -> Result<TxnResult, ApiError> {
     let operation = Operation::Txn(txn.clone());
     app.gate.check_operation_access(&caller(request), &operation)?;
     let origin = options.build_origin(request, &operation)?;
-    let done = app.keyspace.run_txn(txn.clone(), origin, options.timeout).await;
+    let mut timeout = options.timeout;
+    if needs_preview {
+        let (own, deadline) = (txn.clone(), Instant::now() + timeout);
+        let read = move |reader: &Reader| reader.read_txn_results(&own, reader.preview_txn(&own)?).map(drop);
+        Box::pin(app.keyspace.check_txn_results_fit(&origin, deadline, read)).await?;
+        timeout = deadline.saturating_duration_since(Instant::now());
+    }
+    let done = app.keyspace.run_txn(txn.clone(), origin, timeout).await;
     let done = done.map_err(|error| to_api_error(txn, error))?;
     if txn.is_read_only() {
         app.gate.check_operation_access(&caller(request), &operation)?;

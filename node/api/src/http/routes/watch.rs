@@ -34,7 +34,7 @@ use muster_api::watch::{
     Events, Progress, {self as json},
 };
 use muster_api::{ErrorCode, Key};
-use muster_listener::{MessageParts, RemoteAddr};
+use muster_listener::{MessageParts, RemoteAddr, ResponseBudget};
 use muster_store::model::{Freshness, KeyEvent, Keys, PageQuery, ReadError, Rejection};
 use muster_store::watch::Watcher;
 use serde::Serialize;
@@ -49,7 +49,7 @@ use crate::http::openapi::{params, responses::*};
 use crate::http::query::{self, Query};
 use crate::http::{begin_long_wait, caller, response};
 use crate::limits::WatchPermit;
-use crate::streams;
+use crate::{reservation, streams};
 
 /// The default interval between `progress` events. It is short enough to stop proxies from closing the connection as
 /// idle, which some do after 30 s.
@@ -59,8 +59,11 @@ const MIN_PROGRESS: Duration = Duration::from_millis(100);
 const TARGET_POLL_BYTES: usize = 1 << 20;
 /// How much longer than its `wait` a long poll may take to read past events from the history.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum size of a long poll's response. A revision with more event data can only be watched as a stream.
+/// The most keys and values in a long poll's response, or less if the node has little memory. A larger revision can only
+/// be watched as a stream.
 const MAX_POLL_BYTES: usize = 32 << 20;
+/// The memory of a long poll's event, apart from its key and its values.
+const POLLED_EVENT_BYTES: usize = 128;
 /// The initial buffer size, enough for an event with a 256-byte value.
 const TYPICAL_EVENT_BYTES: usize = 512;
 const EVENT_STREAM: (header::HeaderName, &str) = (header::CONTENT_TYPE, "text/event-stream");
@@ -274,7 +277,10 @@ async fn long_poll_events(
 ) -> Result<HttpResponse, ApiError> {
     let _permit = begin_long_wait(app, request)?;
     let mut events = Vec::<json::Event>::new();
-    let mut bytes = 0;
+    let client = request.peer_addr();
+    let mut share = app.event_budget.budget().empty_share(client);
+    let mut overdraft = None;
+    let max_bytes = MAX_POLL_BYTES.min(app.response_budget.budget().largest_share() / 4 * 3);
     let mut latest = app.keyspace.revision();
     loop {
         let progress = watcher.delivered_revision();
@@ -287,7 +293,7 @@ async fn long_poll_events(
             None if Instant::now() < until => Some(until),
             _ => {
                 let Some(timeout) = confirm_within.take().filter(|_| events.is_empty()) else {
-                    return long_poll_response(app, request, Events { next: progress + 1, events });
+                    return long_poll_response(app, request, &Events { next: progress + 1, events });
                 };
                 let confirmed = app.keyspace.ensure_linearizable(Instant::now() + timeout).await;
                 confirmed.map_err(|error| ApiError::failed_read(app, Freshness::LINEARIZABLE, error))?;
@@ -297,28 +303,38 @@ async fn long_poll_events(
                 continue;
             }
         };
+        let read = async {
+            if events.is_empty() {
+                reservation::read_events(app, client, &mut watcher).await
+            } else {
+                reservation::read_rest_of_revision(app, client, &mut watcher, &mut overdraft).await
+            }
+        };
         let next = tokio::select! {
-            next = watcher.next_batch_or_empty() => next?,
+            next = read => next?,
             () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => Vec::new(),
             stopping = app.keyspace.wait_until_closed() => return Err(stopping.into()),
         };
         // Collect the events, stopping at a revision boundary once the response is large enough.
         for event in next {
-            if bytes > TARGET_POLL_BYTES
+            if share.amount() > TARGET_POLL_BYTES
                 && events.last().is_some_and(|last| last.item.modify_revision < event.at.revision)
             {
-                return long_poll_response(app, request, Events { next: event.at.revision, events });
+                return long_poll_response(app, request, &Events { next: event.at.revision, events });
             }
-            bytes += encode_event_cached(app, request.peer_addr(), &event, with_previous).len();
+            let values = event.current.iter().chain(event.previous.iter().filter(|_| with_previous));
+            share.force_grow(
+                POLLED_EVENT_BYTES + event.key.len() + values.map(|found| found.value.len()).sum::<usize>(),
+            );
             events.push(to_api_watch_event(&event, with_previous));
         }
         // If the last revision is too large, return the earlier ones, or fail if there are none.
-        if bytes > MAX_POLL_BYTES
+        if share.amount() > max_bytes
             && let Some(next) = events.last().map(json::Event::revision)
         {
             events.retain(|event| event.revision() < next);
             if !events.is_empty() {
-                return long_poll_response(app, request, Events { next, events });
+                return long_poll_response(app, request, &Events { next, events });
             }
             let message = "the next revision is too large for a long poll; watch without `wait`";
             return Err(ReadError::TooLarge(message.to_owned()).into());
@@ -326,8 +342,11 @@ async fn long_poll_events(
     }
 }
 
-fn long_poll_response(app: &AppState, request: &HttpRequest, events: Events) -> Result<HttpResponse, ApiError> {
-    Ok(response::charge_to_memory_budget(response::ok_json(&events), request, &app.response_budget)?)
+/// Builds the response of a long poll, which has already waited for the budget.
+fn long_poll_response(app: &AppState, request: &HttpRequest, events: &Events) -> Result<HttpResponse, ApiError> {
+    let json = serde_json::to_vec(events).map_err(|error| ApiError::internal(error.to_string()))?;
+    let body = ResponseBudget::body_from_charged_bytes(app.event_budget.force_charge(request.peer_addr(), json.into()));
+    Ok(HttpResponse::Ok().insert_header((header::CONTENT_TYPE, response::JSON)).body(body))
 }
 
 /// An open stream of events.
@@ -400,7 +419,7 @@ impl SseStream {
         let page = tokio::select! {
             biased;
             stopping = app.keyspace.wait_until_closed() => return Err(stopping.into()),
-            page = app.event_budget.run_when_capacity_allows(self.client, read) => page?.data,
+            page = Box::pin(reservation::read_for_stream(app, self.client, read)) => page?.data,
         };
         app.gate.check_token_and_read_access(&self.caller, keys)?;
 
@@ -430,8 +449,7 @@ impl SseStream {
             tokio::select! {
                 biased;
                 stopping = keyspace.wait_until_closed() => return Err(stopping.into()),
-                events = self.app.event_budget
-                    .run_when_capacity_allows(self.client, async || self.watcher.next_events().await) => Some(events?),
+                events = Self::next_events(&self.app, self.client, &mut self.watcher) => Some(events?),
                 () = sleep_until(self.progress_at) => None,
             }
         };
@@ -456,6 +474,19 @@ impl SseStream {
             parts.push(self.end_event(is_last.then_some(revision)));
         }
         Ok(self.app.event_budget.assemble_message(self.client, &parts))
+    }
+
+    async fn next_events(
+        app: &AppState,
+        client: RemoteAddr,
+        watcher: &mut Watcher,
+    ) -> Result<Vec<Arc<KeyEvent>>, ReadError> {
+        loop {
+            let events = reservation::read_events(app, client, watcher).await?;
+            if !events.is_empty() {
+                return Ok(events);
+            }
+        }
     }
 
     fn encode_progress(&self, name: &str, revision: u64) -> Bytes {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_replication::raft::{LeaseCall, LeaseTime};
+use muster_store::disk::reservation;
 use muster_store::model::quota::{MAX_LEASES, Owner};
 use muster_store::model::{Freshness, LeaseId, Operation, Origin, Outcome, ReadError, Rejection, WriteError};
 use muster_store::state::{Reader, State};
@@ -52,7 +53,10 @@ impl Keyspace {
         let deadline = Instant::now() + timeout;
         let time = self.fetch_lease_time(id, timeout).await?;
         self.ensure_linearizable(deadline).await?;
-        let keys = move |state: &State| state.reader()?.list_lease_keys(id, start_after.as_deref(), limit);
+        let reservation = reservation::current();
+        let keys = move |state: &State| {
+            state.reader()?.with_reservation(reservation).list_lease_keys(id, start_after.as_deref(), limit)
+        };
         Ok((time, self.disk.run_promptly(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))
     }
 

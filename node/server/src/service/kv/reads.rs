@@ -174,6 +174,11 @@ impl Keyspace {
         self.state.hold_history(revision.unwrap_or(u64::MAX).min(self.revision()))
     }
 
+    /// Empties the caches that watches share, which returns their memory to the budget for events.
+    pub fn drop_cached_events(&self) {
+        self.watches.drop_cached_events();
+    }
+
     /// Waits until `key` changes after revision `after`, and returns true. Also returns true if that revision has been
     /// compacted, because the key may have changed. Returns false if the deadline `until` passes first.
     pub async fn wait_for_key_change(

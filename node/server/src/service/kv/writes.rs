@@ -16,13 +16,16 @@ use muster_store::state::Reader;
 use muster_store::storage::DELETED_FILES_ADVICE;
 use muster_store::trace;
 use muster_store::trace::Phase;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::Keyspace;
 
 /// How long a large delete may make no progress before its outcome is reported as unknown. It may have to wait for a
 /// merge of tables.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the results of an applied write wait for memory, and how often they try again.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Keyspace {
     /// Executes a put, delete or revoke, waiting up to `timeout` for a leader and its response.
@@ -58,6 +61,33 @@ impl Keyspace {
         self.read_txn_results(revision, Some(timeout), read).await
     }
 
+    /// Refuses a transaction that writes if its results would not fit the response. Once it is applied, that can only be
+    /// reported as an unknown outcome. `read` reads the results of a [preview](Reader::preview_txn), so they stay
+    /// charged to the current reservation.
+    pub async fn check_txn_results_fit(
+        &self,
+        origin: &Origin,
+        deadline: Instant,
+        read: impl Fn(&Reader) -> Result<(), ReadError> + Clone + Send + Sync + 'static,
+    ) -> Result<(), WriteError> {
+        let preview = || read_with_deadline(deadline, self.disk.scan(read.clone()));
+        let mut previewed = preview().await;
+        // Clients do not retry this refusal, so it must not come from a stale copy.
+        if let Err(ReadError::TooLarge(_)) = previewed {
+            self.ensure_linearizable(deadline).await?;
+            previewed = preview().await;
+        }
+        // Leave all other errors to the transaction itself.
+        let Err(refusal @ (ReadError::TooLarge(_) | ReadError::NoMemory)) = previewed else { return Ok(()) };
+        // The retry of an applied transaction must not be refused. It gets the original outcome.
+        if let Some(id) = origin.mark.clone()
+            && self.disk.run_promptly(deadline, move |state| Ok(state.has_applied_write(&id)?)).await?
+        {
+            return Ok(());
+        }
+        Err(refusal.into())
+    }
+
     /// Proposes a transaction that writes, and waits until it is applied. This is the first half of [`Self::run_txn`].
     pub async fn propose_txn(
         &self,
@@ -88,9 +118,20 @@ impl Keyspace {
         timeout: Option<Duration>,
         read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<T, WriteError> {
+        let began = Instant::now();
+        let read = Arc::new(read);
+        let read_when_memory_allows = async {
+            loop {
+                let read = read.clone();
+                match self.disk.scan(move |reader| read(reader)).await {
+                    Err(ReadError::NoMemory) if began.elapsed() < MEMORY_TIMEOUT => sleep(MEMORY_POLL_INTERVAL).await,
+                    results => return results,
+                }
+            }
+        };
         let results = match timeout {
-            Some(timeout) => read_with_deadline(Instant::now() + timeout, self.disk.scan(read)).await,
-            None => self.disk.scan(read).await,
+            Some(timeout) => read_with_deadline(began + timeout, read_when_memory_allows).await,
+            None => read_when_memory_allows.await,
         };
         results.map_err(|error| WriteError::NoResults(revision, error))
     }

@@ -13,6 +13,7 @@ use crate::model::retry::session::{RetryStatus, SessionWrite, WriteId};
 use crate::model::{Author, Envelope, Idempotency, IdempotencyRecord, Keys, Origin, Outcome, RetryId, Write};
 use crate::rows;
 use crate::rows::{EXPIRY, IDEMPOTENCY};
+use crate::state::{State, read};
 
 /// How many idempotency records are added between two scans for expired records. Each scan removes up to twice that
 /// many records. Removal thus outpaces insertion, while each scan stays too short to delay a write noticeably.
@@ -29,6 +30,20 @@ pub(super) struct ExpiryScan {
     /// The last row that was removed from the expiry index. The next scan starts after that row, so that it does not
     /// have to skip the LSM tombstones of the removed rows.
     last_removed: Option<Vec<u8>>,
+}
+
+impl State {
+    /// Returns whether a write with this id has been applied, and is still remembered. Blocks.
+    pub fn has_applied_write(&self, id: &RetryId) -> Result<bool, StateError> {
+        match id {
+            RetryId::Key(Idempotency { key, .. }) => {
+                Ok(read::read_row(&self.current_generation(), &rows::row_name(IDEMPOTENCY, key))?.is_some())
+            }
+            RetryId::Session { id, .. } | RetryId::NodeSession(id) => {
+                Ok(!matches!(self.lock_applier()?.sessions.retry_status(*id, None), RetryStatus::New))
+            }
+        }
+    }
 }
 
 impl Applier<'_> {

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use parking_lot::MutexGuard;
 
 use super::apply::{Applier, ApplierState};
@@ -30,6 +31,13 @@ pub struct HistoryPosition {
     address: Option<(u64, u64)>,
 }
 
+impl HistoryPosition {
+    /// Returns the position of a later event, which a read finds by starting at this position's address.
+    pub(crate) fn advanced_to(self, at: Cursor) -> Self {
+        Self { at, ..self }
+    }
+}
+
 impl From<Cursor> for HistoryPosition {
     fn from(at: Cursor) -> Self {
         Self { at, address: None }
@@ -45,6 +53,8 @@ pub struct EventBatch {
     pub to: HistoryPosition,
     /// The events, in order.
     pub events: Vec<Arc<KeyEvent>>,
+    /// The key of the next event, if that belongs to the same revision as the last one of this batch.
+    pub(crate) next_key: Option<Bytes>,
     /// Bytes of the records and values that were read, including the records of other keys.
     pub(crate) bytes: usize,
     max_bytes: usize,
@@ -54,6 +64,12 @@ impl EventBatch {
     /// Returns whether the batch is small because the read reached the end of the history.
     pub(crate) fn is_at_end_of_history(&self) -> bool {
         self.bytes < self.max_bytes / 2
+    }
+
+    /// Returns whether it is still unknown if the last event is the last of its revision. A full batch then looks
+    /// ahead, because a watch that had to keep that event until its next read would hold memory that no budget counts.
+    fn must_look_ahead(&self) -> bool {
+        self.next_key.is_none() && self.events.last().is_some_and(|last| last.at.revision == self.to.at.revision)
     }
 }
 
@@ -73,7 +89,8 @@ struct BatchReader<'a> {
 
 impl BatchReader<'_> {
     fn is_done(&self) -> bool {
-        self.batch.to.at >= self.end || self.batch.bytes >= self.batch.max_bytes / 2
+        let batch = &self.batch;
+        batch.to.at >= self.end || (batch.bytes >= batch.max_bytes / 2 && !batch.must_look_ahead())
     }
 
     /// Reads until the batch is done. Uses the index of each segment that has one, and builds one if `may_index`.
@@ -107,7 +124,9 @@ impl BatchReader<'_> {
     /// Reads the first records of `range` into the batch. Returns the size of the records that it did not need.
     fn read_records(&mut self, range: Range<u64>) -> Result<u64, ReadError> {
         let batch = &mut self.batch;
-        let wanted = (range.end - range.start).min(batch.max_bytes as u64) as usize;
+        let only_looks_ahead = batch.bytes >= batch.max_bytes / 2;
+        let wanted = if only_looks_ahead { batch.max_bytes / 8 } else { batch.max_bytes };
+        let wanted = (range.end - range.start).min(wanted as u64) as usize;
         let bytes = self.log.read(range.start, wanted)?.ok_or_else(self.compacted)?;
         if bytes.is_empty() {
             batch.to.at = self.end;
@@ -119,12 +138,18 @@ impl BatchReader<'_> {
                 batch.to.at = self.end;
                 break;
             }
-            if batch.bytes >= batch.max_bytes {
-                break;
-            }
             // The start address may lie before the requested position, so skip any earlier records.
             let is_new = record.at >= batch.from.at;
-            if is_new && self.keys.contains(record.key) {
+            let is_wanted = is_new && self.keys.contains(record.key);
+            let is_full = only_looks_ahead || batch.bytes >= batch.max_bytes;
+            if is_full && (is_wanted || !batch.must_look_ahead()) {
+                if batch.must_look_ahead() && record.at.revision == batch.to.at.revision {
+                    batch.next_key = Some(Bytes::copy_from_slice(record.key));
+                }
+                batch.to.at = batch.to.at.max(record.at);
+                break;
+            }
+            if is_wanted {
                 batch.events.push(Arc::new(record.decode_event(&bytes, &self.values)?));
                 batch.bytes += record.len_in_value_log();
             } else {
@@ -132,7 +157,7 @@ impl BatchReader<'_> {
             }
             if is_new {
                 batch.to.at = Cursor { index: record.at.index + 1, ..record.at };
-                batch.bytes += record.size();
+                batch.bytes += if is_full { 0 } else { record.size() };
             }
             self.address += record.size() as u64;
         }
@@ -201,7 +226,7 @@ impl State {
         // the large values that those events point to.
         let values = generation.engine()?.value_log().view();
         let max_bytes = self.options.thresholds.event_batch_bytes;
-        let batch = EventBatch { from, to: from, events: Vec::new(), bytes: 0, max_bytes };
+        let batch = EventBatch { from, to: from, events: Vec::new(), next_key: None, bytes: 0, max_bytes };
         if from.at.revision > progress.revision {
             return Ok(batch);
         }

@@ -6,6 +6,7 @@
 mod count;
 mod deleted;
 mod pages;
+mod results;
 mod versions;
 
 use std::collections::BTreeSet;
@@ -13,13 +14,14 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicI64};
 
 use bytes::Bytes;
 use muster_api::kv::MAX_PAGE_BYTES;
 
 use self::deleted::DeletedKeys;
+use self::results::HeldResults;
 use self::versions::{Latest, VersionReader};
 use super::generation::Generation;
 use super::history::{authors, times};
@@ -36,7 +38,7 @@ use crate::rows::{APPLIED, AppliedState, History, KEY, LEASE, Lease, LeaseKeys, 
 use crate::values::{full_row_len, len_in_value_log};
 
 /// The maximum total size of the results of a transaction's reads.
-const MAX_RESULTS: usize = 32 << 20;
+pub const MAX_RESULTS: usize = 32 << 20;
 /// A transaction fails instead of starting another read once it has scanned this many bytes. The limit keeps a
 /// transaction with many large scans from occupying a thread much longer than a single scan would.
 const MAX_SCANNED: u64 = 128 << 20;
@@ -53,6 +55,9 @@ pub struct Reader {
     snapshot: Snapshot,
     applied: AppliedState,
     budget: ScanBudget,
+    held: HeldResults,
+    /// Whether this reader [previews](Self::preview_txn) a transaction that has not been applied.
+    is_preview: AtomicBool,
     _hold: HistoryGuard,
 }
 
@@ -161,7 +166,8 @@ impl Reader {
     pub(super) fn including_partial_write(generation: Arc<Generation>, hold: HistoryGuard) -> Result<Self, ReadError> {
         let snapshot = generation.engine()?.snapshot();
         let applied = read::parse_applied_or_default(&generation, snapshot.get(APPLIED)?)?;
-        Ok(Self { generation, snapshot, applied, budget: ScanBudget::new(i64::MAX), _hold: hold })
+        let (budget, held) = (ScanBudget::new(i64::MAX), HeldResults::default());
+        Ok(Self { generation, snapshot, applied, budget, held, is_preview: false.into(), _hold: hold })
     }
 
     /// Returns a reader of the state that a crash would leave, if that is readable.
@@ -199,7 +205,9 @@ impl Reader {
     /// Reads a key at `revision`, or at the latest revision if that is `None`.
     pub fn get(&self, key: &[u8], revision: Option<u64>) -> Result<Option<Versioned>, ReadError> {
         let latest = self.snapshot.get(&rows::row_name(KEY, key))?;
-        self.visit_key_at_revision(key, latest.as_deref(), self.resolve_revision(revision)?, |row| row.read())
+        self.visit_key_at_revision(key, latest.as_deref(), self.resolve_revision(revision)?, |row| {
+            row.read_result(true)
+        })
     }
 
     /// Reads the value that `revision` wrote to `key`, even if that revision has been compacted. Returns `None` if this
@@ -319,7 +327,7 @@ impl Reader {
                 more = versions.len() == limit || bytes > MAX_PAGE_BYTES;
                 bytes += found.map_or(0, |row| row.value_len());
                 if !more {
-                    versions.push((revision, found.map(|row| row.read()).transpose()?));
+                    versions.push((revision, found.map(|row| row.read_result(true)).transpose()?));
                 }
             }
             Ok(if more || revision <= history.oldest_readable_revision() { Break(()) } else { Continue(()) })
@@ -334,6 +342,7 @@ impl Reader {
             |row| {
                 let (name, lease) = row?;
                 self.budget.consume_bytes(lease.len())?;
+                self.held.add(2 * size_of::<LeaseId>())?;
                 Ok(rows::parse_lease_row_name(&name).ok_or_else(|| self.generation.corrupt_row_error(&name))?)
             },
         )
@@ -357,6 +366,7 @@ impl Reader {
                 for row in self.snapshot.scan_range(&rows::row_name_range(&prefix, &Keys::ALL, after)).take(limit) {
                     let key = Bytes::copy_from_slice(&row?.0[prefix.len()..]);
                     bytes += size_of::<Bytes>() + key.len();
+                    self.held.add(size_of::<Bytes>() + key.len())?;
                     if bytes > MAX_LEASED_BYTES {
                         let limit = MAX_LEASED_BYTES >> 20;
                         return Err(ReadError::TooLarge(format!(
@@ -389,6 +399,15 @@ impl Reader {
         Ok(TxnOutcome { revision: self.revision(), path, numbers })
     }
 
+    /// Returns an outcome with which to read the results of a transaction that writes, before it is proposed. From now
+    /// on, this reader hides the keys that earlier steps write, so the results are at most as large as the real ones.
+    pub fn preview_txn(&self, txn: &Txn) -> Result<TxnOutcome, ReadError> {
+        let outcome = self.choose_txn_branches(txn)?;
+        self.is_preview.store(true, Relaxed);
+        // Assume that each write finds a key, so that its previous values are read.
+        Ok(TxnOutcome { numbers: vec![1; outcome.numbers.len()], ..outcome })
+    }
+
     /// Returns the results of a transaction's steps.
     pub fn read_txn_results(&self, txn: &Txn, outcome: TxnOutcome) -> Result<TxnResult, ReadError> {
         let steps = txn.executed_steps(&outcome.path);
@@ -396,7 +415,7 @@ impl Reader {
         let mut results = Vec::with_capacity(steps.len());
         // Collect the writes on the way. With thousands of steps, searching them for each key that is read would take seconds.
         let (mut written, mut range_deletes) = (BTreeSet::new(), Vec::new());
-        let before = outcome.revision.saturating_sub(outcome.changed_any_key(&steps).into());
+        let before = self.revision_before_txn(&outcome, &steps);
         for (step, number) in steps.iter().zip(&outcome.numbers) {
             let Step::Read(query) = step else {
                 match step {
@@ -429,8 +448,12 @@ impl Reader {
         steps: &'a [&'a Step],
         at: usize,
     ) -> Result<RevisionView<'a>, ReadError> {
-        let before = outcome.revision.saturating_sub(outcome.changed_any_key(steps).into());
-        self.view_for_txn_step(steps[at], before, outcome.revision, &steps[..at])
+        self.view_for_txn_step(steps[at], self.revision_before_txn(outcome, steps), outcome.revision, &steps[..at])
+    }
+
+    fn revision_before_txn(&self, outcome: &TxnOutcome, steps: &[&Step]) -> u64 {
+        let has_own_revision = !self.is_preview.load(Relaxed) && outcome.changed_any_key(steps);
+        outcome.revision.saturating_sub(has_own_revision.into())
     }
 
     /// Returns the view for a step that follows `earlier`, in a transaction that led from revision `before` to `after`.
@@ -489,14 +512,21 @@ impl RevisionView<'_> {
         mut visit: impl FnMut(KeyRow<'_>) -> Result<ControlFlow<()>, ReadError>,
     ) -> Result<(), ReadError> {
         let mut versions = VersionReader::new(self.reader);
+        let is_preview = self.reader.is_preview.load(Relaxed);
         self.scan_candidates(keys, after, |key, latest| {
+            if is_preview && self.is_written(key) {
+                return Ok(Continue(()));
+            }
             Ok(versions.visit_version(key, latest, self.revision_of_key(key), &mut visit)?.unwrap_or(Continue(())))
         })
     }
 
     fn revision_of_key(&self, key: &[u8]) -> u64 {
-        let is_written = self.written.contains(key) || self.earlier.iter().any(|step| step.writes_key(key));
-        if is_written { self.newest } else { self.oldest }
+        if self.is_written(key) { self.newest } else { self.oldest }
+    }
+
+    fn is_written(&self, key: &[u8]) -> bool {
+        self.written.contains(key) || self.earlier.iter().any(|step| step.writes_key(key))
     }
 
     /// Like [`Self::scan`], but visits every key that may be in this view: the keys that exist now, and the keys that

@@ -56,6 +56,7 @@ impl Reader {
             if Some(&prefix[..]) > after && page.add_prefix(prefix.clone()).is_break() {
                 break;
             }
+            self.held.add(prefix.len())?;
 
             // Skip the other keys with that prefix.
             let Some(next) = Span::from_keys(&Keys::Prefix(prefix)).end else { break };
@@ -95,7 +96,7 @@ impl<'a> PageBuilder<'a> {
         let keys_only = self.query.keys_only;
         let flow = self.reserve(row.key.len() + if keys_only { 0 } else { row.value_len() });
         if flow.is_continue() {
-            let found = if keys_only { row.without_value() } else { row.read()? };
+            let found = row.read_result(!keys_only)?;
             self.page.items.push((Bytes::copy_from_slice(row.key), found));
         }
         Ok(flow)

@@ -162,6 +162,22 @@ async fn watches_of_the_same_keys_share_old_events() {
     assert!(Arc::ptr_eq(&first[1], &later[0]));
 }
 
+#[tokio::test]
+async fn a_watch_gets_a_large_event_from_the_read_that_loads_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = Arc::new(open_started(&dir));
+    // Each value fills a batch, and the delete has them all in one revision.
+    fill(&state, 1, 10, &"v".repeat(1_000));
+    apply(&state, 2, 0, plain(delete_prefix("p/")));
+    let watches = Arc::new(Watches::new(state));
+    for revision in [2, 12] {
+        let mut watcher = watches.start_watch(Keys::One("p/000000".into()), revision);
+        let events = watcher.next_batch_or_empty().await.unwrap();
+        assert_eq!(Vec::from_iter(events.iter().map(|event| event.at.revision)), [revision]);
+        assert!(watcher.delivered_revision() >= revision);
+    }
+}
+
 #[test]
 fn watches_that_resume_read_little_more_than_their_own_events() {
     let dir = tempfile::tempdir().unwrap();
