@@ -1,6 +1,8 @@
 //! The memory of an idle node, and of a node whose clients fill its budgets under the smallest supported limit.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
+mod loads;
+
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
@@ -64,24 +66,29 @@ async fn ten_thousand_keys_at_rest() {
     assert!(rested.is_some(), "{} at rest", mib(rest));
 }
 
-/// One node in a cgroup with 128 MiB.
+/// A node in a cgroup with a memory limit. It is the first of its cluster.
 struct SmallNode {
     cluster: Cluster,
+    mib: u64,
     group: PathBuf,
 }
 
 impl SmallNode {
     async fn start() -> Self {
+        Self::start_with(128, 1).await
+    }
+
+    async fn start_with(mib: u64, nodes: usize) -> Self {
         assert!(binaries::are_release(), "this test needs release binaries in MUSTER_BIN_DIR");
         raw_sockets::open_files(10_000).expect("this test needs many open files");
-        let mut cluster = Plan::new(1).lay();
+        let mut cluster = Plan::new(nodes).lay();
         let (root, limit) = match Path::new("/sys/fs/cgroup/memory") {
             first_version if first_version.exists() => (first_version, "memory.limit_in_bytes"),
             _ => (Path::new("/sys/fs/cgroup"), "memory.max"),
         };
         let group = root.join(format!("muster-{}", cluster.ip));
         fs::create_dir_all(&group).expect("this test needs root");
-        fs::write(group.join(limit), (128 << 20).to_string()).unwrap();
+        fs::write(group.join(limit), (mib << 20).to_string()).unwrap();
         let script = cluster.directory("limited");
         let node = binaries::program("muster-node");
         fs::write(
@@ -93,7 +100,7 @@ impl SmallNode {
         cluster.nodes[0].process.run_as(script);
         cluster.registry.start().await;
         cluster.start_all().await;
-        Self { cluster, group }
+        Self { cluster, mib, group }
     }
 
     fn address(&self) -> SocketAddr {
@@ -115,6 +122,24 @@ impl SmallNode {
         assert!(!response.canceled, "{response:?}");
     }
 
+    /// Takes all the leases and sessions that one address gets, and returns the number of leases.
+    async fn fill_leases_and_sessions(&self) -> usize {
+        let client = connect(self.address()).await.unwrap();
+        let grant = async |_| {
+            client.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id: 0, ttl: 9_999 }).await
+        };
+        let granted =
+            stream::iter(0..140_000).map(grant).buffer_unordered(128).filter(|it| std::future::ready(it.is_ok()));
+        let granted = granted.count().await;
+        let (http, url) = (self.cluster.http.clone(), self.cluster.nodes[0].url("/kv/k"));
+        let open = async |session: u128| {
+            http.put(format!("{url}?session={session:032x}-1-1"), "").send().await.unwrap().status
+        };
+        let statuses: Vec<_> = stream::iter(0..15_000).map(open).buffer_unordered(32).collect().await;
+        assert!(statuses.contains(&409));
+        granted
+    }
+
     async fn check_doctor_blames_localhost(&self, budget: &str) {
         let report = muster(&["-e", &self.cluster.endpoint(0), "doctor"]).await.out.replace('\n', " ");
         let words = Vec::from_iter(report.split_whitespace()).join(" ");
@@ -124,13 +149,18 @@ impl SmallNode {
         );
     }
 
-    async fn kill_and_restart(&mut self, title: &str) {
+    fn check_alive(&mut self, title: &str) {
         let node = &mut self.cluster.nodes[0];
-        assert!(node.is_running(), "the node was killed");
+        assert!(node.is_running(), "the node was killed by {title}");
         let peak = process::status_bytes(node.process.pid(), "VmHWM:").unwrap() >> 20;
         let anonymous = node.process.anonymous_bytes().unwrap() >> 20;
-        figure(&format!("128 MiB, {title}"), &format!("{anonymous} MiB anonymous, {peak} MiB resident at the peak"));
-        node.kill();
+        let title = format!("{} MiB, {title}", self.mib);
+        figure(&title, &format!("{anonymous} MiB anonymous, {peak} MiB resident at the peak"));
+    }
+
+    async fn kill_and_restart(&mut self, title: &str) {
+        self.check_alive(title);
+        self.cluster.nodes[0].kill();
         self.cluster.start_all().await;
     }
 }
@@ -169,17 +199,7 @@ async fn two_million_keys_with_a_ttl_expire_after_a_restart() {
 #[ignore = "needs release binaries and root"]
 async fn a_client_fills_the_budgets_for_leases_and_sessions() {
     let mut small = SmallNode::start().await;
-    let client = connect(small.address()).await.unwrap();
-    let grant = async |_| {
-        client.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id: 0, ttl: 9_999 }).await
-    };
-    let granted = stream::iter(0..140_000).map(grant).buffer_unordered(128).filter(|it| std::future::ready(it.is_ok()));
-    assert_eq!(granted.count().await, 123_362);
-    let (http, url) = (small.cluster.http.clone(), small.cluster.nodes[0].url("/kv/k"));
-    let open =
-        async |session: u128| http.put(format!("{url}?session={session:032x}-1-1"), "").send().await.unwrap().status;
-    let statuses: Vec<_> = stream::iter(0..15_000).map(open).buffer_unordered(32).collect().await;
-    assert!(statuses.contains(&409));
+    assert_eq!(small.fill_leases_and_sessions().await, 123_362);
     for title in ["leases and sessions", "these after a restart"] {
         small.check_doctor_blames_localhost("leases").await;
         small.check_serves_others().await;
