@@ -42,6 +42,7 @@ fn main() -> ExitCode {
     logging::set_node_name(&flags.name);
     logging::init_logger(log::LevelFilter::Info, flags.log_format);
     logging::observe_lines(muster_server::admin::events::record_log_line);
+    muster_common::flags::warn_about_tolerated_mistakes();
     if let Err(error) = restarted {
         warn!(
             error:%;

@@ -131,4 +131,20 @@ mod tests {
         let known: Vec<&str> = command.get_arguments().filter_map(|arg| arg.get_long()).collect();
         assert_eq!(named, known);
     }
+
+    #[test]
+    fn settings_follow_the_shared_table() {
+        muster_test_support::settings::check_program(
+            "switch=allow-insecure duration=lease path=data-dir",
+            |kind, args| {
+                let args = Vec::from_iter(args.iter().filter_map(|arg| arg.to_str()));
+                let flags = parse(&args).map_err(|error| error.to_string())?;
+                Ok(match kind {
+                    "switch" => flags.allow_insecure.to_string(),
+                    "duration" => flags.lease.as_millis().to_string(),
+                    _ => flags.data_dir.display().to_string(),
+                })
+            },
+        );
+    }
 }

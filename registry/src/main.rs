@@ -21,6 +21,7 @@ fn main() -> ExitCode {
     muster_listener::make_new_files_private();
     let log_format = flags.log_format;
     logging::init_logger(log::LevelFilter::Info, log_format);
+    muster_common::flags::warn_about_tolerated_mistakes();
     muster_common::variables::warn_about_unknown_variables(&Flags::command());
     match actix_web::rt::System::new().block_on(startup::run(flags)) {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,19 +1,19 @@
 //! The global flags for connecting and authenticating to the cluster.
 
 mod addresses;
-mod token_file;
+mod login;
 
 use std::path::PathBuf;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
 use muster_client::api::quantity::Span;
-use muster_client::{Builder, Client, Consistency, Credentials, Error, Login, Registry, Source};
+use muster_client::{Builder, Client, Consistency, Credentials, Error, Registry, Source};
 use muster_secret::SecretFile;
 
 use self::addresses::Addresses;
-use self::token_file::TokenFile;
+use self::login::LoginOptions;
+pub(crate) use self::login::parse_login;
 use crate::output::shell_quote;
 
 /// The client port of a node that runs with its defaults on this machine.
@@ -28,9 +28,6 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct ConnectOptions {
-    #[command(flatten)]
-    token_file: TokenFile,
-
     #[command(flatten)]
     addresses: Addresses,
 
@@ -55,20 +52,8 @@ pub(crate) struct ConnectOptions {
     #[arg(long, global = true, value_name = "DIR", env = "MUSTER_PROFILE_DIR")]
     profile: Option<PathBuf>,
 
-    /// The user to log in as. If neither this flag nor MUSTER_PASSWORD has the password, the command prompts for it
-    #[arg(
-        long = "user",
-        short = 'u',
-        global = true,
-        value_name = "NAME[:PASSWORD]",
-        env = "MUSTER_USER",
-        hide_env_values = true
-    )]
-    as_user: Option<String>,
-
-    /// A token from `muster user login`. It is used if there is no --user
-    #[arg(long = "token", global = true, value_name = "TOKEN", env = "MUSTER_TOKEN", hide_env_values = true)]
-    with_token: Option<String>,
+    #[command(flatten)]
+    login: LoginOptions,
 
     /// CA certificates that verify the servers, in PEM [default: the system's CAs]
     ///
@@ -83,10 +68,6 @@ pub(crate) struct ConnectOptions {
     /// The private key of --cert, in PEM
     #[arg(long, global = true, value_name = "FILE", env = "MUSTER_CERT_KEY")]
     cert_key: Option<PathBuf>,
-
-    /// Caches the login, so that the command prompts for a password only once.
-    #[arg(skip)]
-    login: OnceLock<Login>,
 }
 
 #[derive(Debug, Args)]
@@ -95,19 +76,6 @@ pub(crate) struct ConsistencyArgs {
     /// linearizable]
     #[arg(long, value_name = "LEVEL", env = "MUSTER_CONSISTENCY")]
     consistency: Option<Consistency>,
-}
-
-/// Parses `NAME[:PASSWORD]`. A missing password comes from the environment `variable`, or from the terminal.
-pub(crate) fn parse_login(user: &str, variable: &str) -> Result<Login, Error> {
-    let (name, given) = match user.split_once(':') {
-        Some((name, password)) => (name, Some(password.to_owned())),
-        None => (user, std::env::var(variable).ok()),
-    };
-    let Some(password) = given.or_else(|| rpassword::prompt_password(format!("Password of {name}: ")).ok()) else {
-        let message = format!("the password of {name} is missing; write {name}:PASSWORD, or set {variable}");
-        return Err(Error::Invalid(message));
-    };
-    Ok(Login::Password(name.to_owned(), password))
 }
 
 /// Pairs a certificate with its private key, and fails if only one of them is given.
@@ -154,23 +122,14 @@ impl ConnectOptions {
     }
 
     pub(crate) fn load_credentials(&self) -> Result<Credentials, Error> {
-        if let Some(user) = &self.as_user
-            && self.login.get().is_none()
-        {
-            let _ = self.login.set(parse_login(user, "MUSTER_PASSWORD")?);
-        }
         let mut credentials = self.credentials_without_login()?;
-        credentials.login = self.login.get().cloned().or(self.with_token.clone().map(Login::Token));
+        credentials.login = self.login.load()?;
         Ok(credentials)
     }
 
-    /// Picks up a new password or token from the `--config` file. Each new client rereads the other files by itself.
+    /// Picks up a new password or token. Each new client rereads the other files by itself.
     pub(crate) fn reread_login(&mut self) {
-        let Ok(crate::Cli { connect: new, .. }) = muster_common::flags::try_parse(std::env::args_os()) else { return };
-        self.with_token = new.with_token.or(self.with_token.take());
-        if new.as_user.is_some() && new.as_user != self.as_user {
-            (self.as_user, self.login) = (new.as_user, OnceLock::new());
-        }
+        self.login.reread();
     }
 
     pub(crate) fn build_client(&self) -> Result<Client, Error> {
@@ -190,9 +149,7 @@ impl ConnectOptions {
 
     fn finish_client(&self, builder: Builder) -> Result<Client, Error> {
         let client = builder.build()?;
-        if self.as_user.is_none() {
-            self.token_file.keep_current(&client);
-        }
+        self.login.keep_current(&client);
         Ok(client)
     }
 
@@ -247,17 +204,13 @@ impl ConnectOptions {
             ("cert", &self.cert),
             ("cert-key", &self.cert_key),
         ];
-        for (flag, path) in files {
-            if let Some(Ok(path)) = path.as_ref().map(std::path::absolute) {
+        let files = files.into_iter().filter_map(|(flag, path)| Some((flag, path.as_deref()?)));
+        for (flag, path) in files.chain(self.login.file_flag()) {
+            if let Ok(path) = std::path::absolute(path) {
                 add(flag, &path.to_string_lossy());
             }
         }
-        // The flag would override the variable, and with it a password in the variable.
-        if let Some(Login::Password(name, _)) = self.login.get()
-            && self.as_user != std::env::var("MUSTER_USER").ok()
-        {
-            add("user", name);
-        }
+        self.login.user_for_flag().into_iter().for_each(|name| add("user", name));
         flags.extend(self.no_discovery.then(|| "--no-discovery".to_owned()));
         flags.join(" ")
     }
@@ -289,4 +242,43 @@ impl ConnectOptions {
 fn without_password(url: &str) -> String {
     let (scheme, rest) = url.split_at(url.find("://").map_or(0, |start| start + "://".len()));
     format!("{scheme}{}", rest.rsplit_once('@').map_or(rest, |(_, host)| host))
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_client::Login;
+
+    #[test]
+    fn settings_follow_the_shared_table() {
+        let keys = "switch=no-discovery duration=timeout client=timeout path=ca cluster=cluster list=endpoint \
+                    token=token token-file=token-file user=user password=password password-file=password-file";
+        muster_test_support::settings::check_program(keys, |kind, args| {
+            let words = if kind.starts_with("password") { "muster get k -u u" } else { "muster get k" };
+            let cli: crate::Cli = muster_common::flags::try_parse(words.split(' ').map(Into::into).chain(args))
+                .map_err(|error| error.to_string())?;
+            let connect = cli.connect;
+            Ok(match kind {
+                "switch" => connect.no_discovery.to_string(),
+                "duration" | "client" => connect.timeout().as_millis().to_string(),
+                "path" => connect.ca.unwrap().display().to_string(),
+                "cluster" => connect.cluster.unwrap(),
+                "list" => connect.addresses.endpoints.join(" "),
+                _ => match connect.login.load().map_err(|error| error.to_string())?.unwrap() {
+                    Login::Password(name, password) if kind == "user" => format!("{name}:{password}"),
+                    Login::Password(_, text) | Login::Token(text) => text,
+                    _ => unreachable!(),
+                },
+            })
+        });
+    }
+
+    #[test]
+    fn the_file_sets_the_consistency_of_reads() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "consistency = 'local'").unwrap();
+        let words = ["muster", "get", "k", "--config", file.path().to_str().unwrap()];
+        let cli: crate::Cli = muster_common::flags::try_parse(words.map(Into::into)).unwrap();
+        let crate::Command::Get(get) = cli.command else { panic!() };
+        assert_eq!(get.consistency.consistency, Some(muster_client::Consistency::Local));
+    }
 }

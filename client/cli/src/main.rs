@@ -126,6 +126,7 @@ fn main() -> ExitCode {
     let cli: Cli =
         flags::try_parse(std::env::args_os()).unwrap_or_else(|error| help::add_tips_for_unknown_command(error).exit());
     logging::init_logger(log::LevelFilter::Warn, logging::LogFormat::Text);
+    flags::warn_about_tolerated_mistakes();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return Failure::from(error).report(),
@@ -213,6 +214,13 @@ mod tests {
         for name in list_variables(&Cli::command()) {
             let mut known = CLIENT_VARIABLES.split(' ').chain(["CONFIG", "SECRET"]);
             assert!(known.any(|known| name == format!("MUSTER_{known}")), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_client_library_knows_every_key_of_the_file() {
+        for key in Cli::command().get_arguments().filter_map(clap::Arg::get_long).filter(|key| *key != "config") {
+            assert!(muster_common::settings::kind_of_client_setting(key).is_some(), "{key}");
         }
     }
 

@@ -198,7 +198,7 @@ impl Builder {
         let endpoints = endpoints.iter().map(|url| transport.parse_endpoint(url)).collect::<Result<Vec<_>, _>>()?;
         let registries = registries.iter().map(|url| transport.parse_registry(url)).collect::<Result<Vec<_>, _>>()?;
         if endpoints.is_empty() && registries.is_empty() {
-            let nothing = "no endpoints configured; specify the address of at least one node or registry";
+            let nothing = "the list of addresses is empty; specify at least one node or registry";
             return Err(Error::Invalid(nothing.to_owned()));
         }
         let checks_cluster_name = self.cluster.is_some();

@@ -6,13 +6,33 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+/// The units of durations, in milliseconds.
+const SPAN_UNITS: [(&[&str], u64); 6] = [
+    (&["ms"], 1),
+    (&["s", "sec", "second", "seconds"], 1_000),
+    (&["m", "min", "minute", "minutes"], 60_000),
+    (&["h", "hour", "hours"], 3_600_000),
+    (&["d", "day", "days"], 86_400_000),
+    (&["w", "week", "weeks"], 604_800_000),
+];
+/// The units of sizes, in lower case. `1G` and `1GB` are missing, because people disagree about their meaning.
+const SIZE_UNITS: [(&[&str], u64); 5] = [
+    (&["", "b"], 1),
+    (&["ki", "kib"], 1 << 10),
+    (&["mi", "mib"], 1 << 20),
+    (&["gi", "gib"], 1 << 30),
+    (&["ti", "tib"], 1 << 40),
+];
+
 /// A duration, written as a whole number and `ms`, `s`, `m`, `h` or `d`. Days are formatted as hours, which every
 /// release reads.
+// Its pattern is the form that all releases read. `from_str` takes more, such as `1h30m` and `1.5s`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[0-9]+(ms|s|m|h|d)$"))]
 pub struct Span(pub Duration);
 
-/// A number of bytes, written as a whole number and `B`, `KiB`, `MiB`, `GiB` or nothing.
+/// A number of bytes, such as `512`, `64KiB`, `1Gi` or `1.5 GiB`. It is formatted as a whole number and `B`, `KiB`, `MiB`
+/// or `GiB`, which every release reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size(pub u64);
 
@@ -21,29 +41,59 @@ pub struct Size(pub u64);
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum QuantityError {
     /// Not a duration.
-    #[error("invalid duration `{0:.64}`: write a whole number and ms, s, m, h or d, such as 200ms, 5s or 1m")]
+    #[error("invalid duration `{0:.64}`: write a number and ms, s, m, h or d, such as 200ms, 5s or 1h30m")]
     Span(String),
     /// Not a size.
-    #[error("invalid size `{0}`: write a whole number and B, KiB, MiB or GiB, such as 64KiB or 1MiB")]
+    #[error("invalid size `{0:.64}`: write a number and B, KiB, MiB, GiB or TiB, such as 64KiB or 1MiB")]
     Size(String),
 }
 
-/// Parses a number with a unit suffix, and multiplies it by that unit's factor in `units`. Returns `None` if the text
-/// is invalid or the result overflows.
-fn parse_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let (_, worth) = units.iter().find(|(name, _)| *name == unit)?;
-    number.parse::<u64>().ok()?.checked_mul(*worth)
+/// A number with a unit, converted to the smallest unit.
+struct Term {
+    /// Rounded down.
+    value: u64,
+    is_exact: bool,
+    unit: u64,
+}
+
+/// Parses a term such as `1.5 GiB` at the start of `text`, and returns it with the rest. Returns `None` if the text is
+/// invalid or the value overflows.
+fn split_term<'a>(text: &'a str, units: &[(&[&str], u64)]) -> Option<(Term, &'a str)> {
+    let rest = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+    let number = text.strip_suffix(rest)?;
+    let unit_and_rest = skip_separator(rest);
+    let rest = unit_and_rest.trim_start_matches(|c: char| c.is_ascii_alphabetic());
+    let name = unit_and_rest.strip_suffix(rest)?;
+    let &(_, unit) = units.iter().find(|(names, _)| names.contains(&name))?;
+
+    // Integers keep `0.7s` exact, which a float would not.
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let divisor = 10u128.checked_pow(fraction.len().try_into().ok()?)?;
+    let scaled_fraction = u128::from(fraction.parse::<u64>().ok()?) * u128::from(unit);
+    let value = u128::from(whole.parse::<u64>().ok()?) * u128::from(unit) + scaled_fraction / divisor;
+    Some((Term { value: value.try_into().ok()?, is_exact: scaled_fraction.is_multiple_of(divisor), unit }, rest))
+}
+
+/// Skips one space, unless it ends the text.
+fn skip_separator(text: &str) -> &str {
+    text.strip_prefix(' ').filter(|rest| !rest.is_empty()).unwrap_or(text)
 }
 
 impl FromStr for Span {
     type Err = QuantityError;
 
+    // jiff's parser would refuse the longest durations that a cluster may have stored, which would reset those settings.
     fn from_str(text: &str) -> Result<Self, QuantityError> {
-        parse_with_unit(text, &[("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)])
-            .map(|ms| Self(Duration::from_millis(ms)))
-            .ok_or_else(|| QuantityError::Span(text.to_owned()))
+        let invalid = || QuantityError::Span(text.to_owned());
+        let (mut rest, mut ms) = (text, 0u64);
+        loop {
+            let (term, after) = split_term(rest, &SPAN_UNITS).filter(|(term, _)| term.is_exact).ok_or_else(invalid)?;
+            ms = ms.checked_add(term.value).ok_or_else(invalid)?;
+            if after.is_empty() {
+                return Ok(Self(Duration::from_millis(ms)));
+            }
+            rest = skip_separator(after);
+        }
     }
 }
 
@@ -51,9 +101,11 @@ impl FromStr for Size {
     type Err = QuantityError;
 
     fn from_str(text: &str) -> Result<Self, QuantityError> {
-        parse_with_unit(text, &[("", 1), ("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)])
-            .map(Self)
-            .ok_or_else(|| QuantityError::Size(text.to_owned()))
+        match split_term(&text.to_ascii_lowercase(), &SIZE_UNITS) {
+            // In `1.000`, the dot probably separates thousands.
+            Some((term, "")) if term.unit > 1 || !text.contains('.') => Ok(Self(term.value)),
+            _ => Err(QuantityError::Size(text.to_owned())),
+        }
     }
 }
 
@@ -109,10 +161,23 @@ mod tests {
 
     #[test]
     fn invalid_quantities_are_refused() {
-        for text in ["", "5", "s", "-5s", "1.5s", "5 s", "5S", "99999999999999999999s", "18446744073709551615h"] {
+        for text in [
+            "",
+            "5",
+            "s",
+            "-5s",
+            ".5s",
+            "1.s",
+            "1.+5s",
+            "1..5s",
+            "5  s",
+            "5S",
+            "99999999999999999999s",
+            "18446744073709551615h",
+        ] {
             assert!(text.parse::<Span>().is_err(), "{text}");
         }
-        for text in ["", "KiB", "1kb", "1MB", "-1", "18446744073709551615GiB"] {
+        for text in ["", "KiB", "1kb", "1MB", "-1", "1.5", "1 ", "1Gi1", "18446744073709551615GiB"] {
             assert!(text.parse::<Size>().is_err(), "{text}");
         }
     }

@@ -118,7 +118,7 @@ impl Display for Retention {
     }
 }
 
-/// A value that is written as `on` or `off`.
+/// A value that is formatted as `on` or `off`. It is also parsed from `true`, `yes`, `1` and their opposites.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Switch(pub bool);
 
@@ -126,10 +126,10 @@ impl FromStr for Switch {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text {
-            "on" => Ok(Self(true)),
-            "off" => Ok(Self(false)),
-            _ => Err("expected `on` or `off`"),
+        match text.to_ascii_lowercase().as_str() {
+            "on" | "true" | "yes" | "1" | "t" | "y" => Ok(Self(true)),
+            "off" | "false" | "no" | "0" | "f" | "n" => Ok(Self(false)),
+            _ => Err("write on or off, true or false, yes or no, or 1 or 0"),
         }
     }
 }

@@ -7,6 +7,16 @@ use jiff::Timestamp;
 
 use crate::quantity::Span;
 
+/// What `date` prints in the C and US locales, and what `date -R`, `git log` and `journalctl` print.
+const FORMATS: [&str; 6] = [
+    "%a %b %d %H:%M:%S%z %Y",
+    "%a %b %d %I:%M:%S %p%z %Y",
+    "%a %d %b %Y %I:%M:%S %p%z",
+    "%a, %d %b %Y %H:%M:%S%z",
+    "%a %b %d %H:%M:%S %Y%z",
+    "%a %Y-%m-%d %H:%M:%S%z",
+];
+
 /// A time in the past: `10m` ago, or `2026-12-29T09:30:00+01:00`. The resolution is one second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Time {
@@ -21,7 +31,7 @@ pub enum Time {
 #[allow(missing_docs, reason = "the messages say it")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum TimeError {
-    #[error("a time without a date and an offset is ambiguous; write it like 2026-12-29T09:30:00Z, or with +01:00")]
+    #[error("a time needs a date, and UTC or a numeric offset; write it like 2026-12-29T09:30:00Z, or with +01:00")]
     Ambiguous,
     #[error("a time must be in whole seconds; leave out the fractional part")]
     Fraction,
@@ -44,16 +54,26 @@ impl FromStr for Time {
     type Err = TimeError;
 
     fn from_str(text: &str) -> Result<Self, TimeError> {
-        if let Ok(age) = text.parse() {
+        if let Ok(age) = text.strip_suffix(" ago").unwrap_or(text).parse() {
             return Ok(Self::Ago(age));
         }
-        match text.parse::<Timestamp>() {
-            Ok(time) if time.subsec_nanosecond() != 0 => Err(TimeError::Fraction),
-            Ok(time) => time.as_second().try_into().map(Self::At).map_err(|_| TimeError::Invalid),
-            Err(_) if text.contains(':') => Err(TimeError::Ambiguous),
-            Err(_) => Err(TimeError::Invalid),
+        match parse_timestamp(text) {
+            Some(time) if time.subsec_nanosecond() != 0 => Err(TimeError::Fraction),
+            Some(time) => time.as_second().try_into().map(Self::At).map_err(|_| TimeError::Invalid),
+            None if text.contains(':') => Err(TimeError::Ambiguous),
+            None => Err(TimeError::Invalid),
         }
     }
+}
+
+/// Refuses all names of time zones but UTC and GMT. Others are ambiguous, and jiff's parser for `date -R` would take
+/// those that it does not know for UTC.
+fn parse_timestamp(text: &str) -> Option<Timestamp> {
+    if let Some(second) = text.strip_prefix('@') {
+        return Timestamp::from_second(second.parse().ok()?).ok();
+    }
+    let text = text.replace(" UTC", "+0000").replace(" GMT", "+0000").replace(" +", "+").replace(" -", "-");
+    text.parse().ok().or_else(|| FORMATS.iter().find_map(|format| Timestamp::strptime(format, &text).ok()))
 }
 
 impl std::fmt::Display for Time {
@@ -82,5 +102,32 @@ mod tests {
         assert_eq!(parsed("2026-12-29T09:30:00.5Z"), Err(TimeError::Fraction));
         assert_eq!(parsed("1969-12-29T09:30:00Z"), Err(TimeError::Invalid));
         assert_eq!(parsed("10"), Err(TimeError::Invalid));
+    }
+
+    #[test]
+    fn times_are_read_as_other_programs_print_them() {
+        for text in [
+            "2027-01-05 14:51:54 UTC",
+            "2027-01-05 15:51:54 +0100",
+            "2027-01-05 09:51:54 -05:00",
+            "Tue Jan  5 14:51:54 UTC 2027",
+            "Tue Jan  5 02:51:54 PM UTC 2027",
+            "Tue 05 Jan 2027 02:51:54 PM UTC",
+            "Tue, 05 Jan 2027 15:51:54 +0100",
+            "Tue, 05 Jan 2027 14:51:54 GMT",
+            "Tue Jan 5 15:51:54 2027 +0100",
+            "Tue 2027-01-05 14:51:54 UTC",
+            "@1799160714",
+        ] {
+            assert_eq!(
+                text.parse().map(|time: Time| time.to_string()).as_deref(),
+                Ok("2027-01-05T14:51:54Z"),
+                "{text}"
+            );
+        }
+        for text in ["Tue Jan  5 14:51:54 CST 2027", "Tue, 05 Jan 2027 14:51:54 CET", "2027-01-05 14:51:54 UTC+1"] {
+            assert_eq!(text.parse::<Time>(), Err(TimeError::Ambiguous), "{text}");
+        }
+        assert_eq!("1h30m ago".parse::<Time>().unwrap().to_string(), "90m");
     }
 }

@@ -1,10 +1,12 @@
 //! Flags from the command line, the environment and a TOML file.
 //!
 //! Flags take precedence over the environment, the environment over the file, and the file over the defaults. An empty
-//! variable counts as unset. A list (`value_delimiter`) may have spaces around its values and a comma at its end. An
-//! empty list on the command line is an error, because it usually comes from an unset shell variable.
+//! variable counts as unset. An empty list (`value_delimiter`) is an error, because it usually comes from an unset shell
+//! variable. [`settings`] has the grammar of the values.
 //!
 //! The values in the file are passed to clap as the flags' defaults, so clap itself applies this precedence.
+
+mod values;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -14,12 +16,17 @@ use clap::builder::Resettable;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches};
+use muster_api::settings::Switch;
 
-use crate::text;
+pub use self::values::warn_about_tolerated_mistakes;
+use crate::settings::{self, ConfigError, split_list};
 
 /// The removed flags that secured a server, with their variables. A server that ignored such a variable would run open.
 const REMOVED_FLAGS: [(&str, &str); 2] =
     [("keys-file", "MUSTER_KEYS_FILE"), ("registry-token", "MUSTER_REGISTRY_TOKEN")];
+
+/// The variable of the only flag of subcommands that the file may set. The client libraries read it from the same file.
+const CONSISTENCY: &str = "MUSTER_CONSISTENCY";
 
 /// Parses the arguments (starting with the program's name), this process's environment, and the file that `--config`
 /// (or `MUSTER_CONFIG`) names.
@@ -76,13 +83,17 @@ pub fn try_parse_for_server<T: CommandFactory + FromArgMatches>(
     T::from_arg_matches(&matches).map_err(|error| error.format(&mut T::command()))
 }
 
-fn match_all_sources(command: Command, args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
-    let mut command = ignore_empty_env_vars(command);
+fn match_all_sources(
+    mut command: Command,
+    args: impl IntoIterator<Item = OsString>,
+) -> Result<ArgMatches, clap::Error> {
     let args = normalize_list_flags(&mut command, args)?;
     if let Some((path, source)) = find_config_path(&command, &args) {
         command = with_defaults_from_file(command, &path, source)?;
     }
-    with_list_defaults_from_env(command).try_get_matches_from(args)
+    let matches = with_list_defaults_from_env(with_grammar(command.clone())).try_get_matches_from(args)?;
+    values::check_all(&command, &matches).map_err(|why| command.error(ErrorKind::ValueValidation, why))?;
+    Ok(matches)
 }
 
 /// Parses a nonzero count, with a clearer error message than the standard library's.
@@ -90,22 +101,21 @@ pub fn parse_positive_count<T: FromStr>(text: &str) -> Result<T, String> {
     text.parse().map_err(|_| "must be a positive integer".to_owned())
 }
 
-/// Treats empty environment variables as unset, because Docker Compose expands `MUSTER_JOIN=${JOIN}` to an empty value
-/// when `JOIN` is not set.
-fn ignore_empty_env_vars(command: Command) -> Command {
-    let is_empty =
-        |arg: &Arg| read_env_var_for_flag(arg).is_some_and(|value| value.to_string_lossy().trim().is_empty());
+/// Makes clap ignore empty variables, and read all spellings of a switch.
+fn with_grammar(command: Command) -> Command {
     command
-        .mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg })
-        .mut_subcommands(ignore_empty_env_vars)
+        .mut_args(|arg| if read_env_var_for_flag(&arg).is_none() { arg.env(Resettable::Reset) } else { arg })
+        .mut_args(|arg| match arg.get_action() {
+            ArgAction::SetTrue => arg.value_parser(|text: &str| text.parse().map(|Switch(is_on)| is_on)),
+            _ => arg,
+        })
+        .mut_subcommands(with_grammar)
 }
 
+/// Treats an empty variable as unset, because Docker Compose expands `MUSTER_JOIN=${JOIN}` to an empty value when `JOIN`
+/// is not set.
 fn read_env_var_for_flag(arg: &Arg) -> Option<OsString> {
-    std::env::var_os(arg.get_env()?)
-}
-
-fn split_comma_list(list: &str) -> impl Iterator<Item = &str> {
-    list.split(',').map(str::trim).filter(|value| !value.is_empty())
+    std::env::var_os(arg.get_env()?).filter(|value| !value.to_string_lossy().trim().is_empty())
 }
 
 /// Normalizes `--join "a, b,"` to `--join=a,b`, and rejects an empty list.
@@ -139,7 +149,7 @@ fn normalize_list_flags(
             normalized.push(word);
             break;
         };
-        let list = split_comma_list(&list.to_string_lossy()).collect::<Vec<_>>().join(",");
+        let list = split_list(&list.to_string_lossy()).collect::<Vec<_>>().join(",");
         if list.is_empty() {
             let why = format!("the value of {flag} is empty; provide a value or omit {flag}");
             return Err(command.error(ErrorKind::InvalidValue, why));
@@ -155,7 +165,7 @@ fn normalize_list_flags(
 fn with_list_defaults_from_env(command: Command) -> Command {
     command.mut_args(|arg| match read_env_var_for_flag(&arg) {
         Some(list) if arg.get_value_delimiter().is_some() => {
-            let list: Vec<String> = split_comma_list(&list.to_string_lossy()).map(str::to_owned).collect();
+            let list: Vec<String> = split_list(&list.to_string_lossy()).map(str::to_owned).collect();
             arg.env(Resettable::Reset).default_values(list)
         }
         _ => arg,
@@ -165,7 +175,7 @@ fn with_list_defaults_from_env(command: Command) -> Command {
 /// Finds the configuration file with a lenient first parse, so that the file's values can become the defaults of the
 /// real parse.
 fn find_config_path(command: &Command, args: &[OsString]) -> Option<(PathBuf, ValueSource)> {
-    let lenient = command.clone().ignore_errors(true).disable_help_flag(true).disable_version_flag(true);
+    let lenient = with_grammar(command.clone()).ignore_errors(true).disable_help_flag(true).disable_version_flag(true);
     // Ignore all other environment variables, because an invalid value would stop the parse before `MUSTER_CONFIG` is
     // read.
     let lenient = lenient.mut_args(|arg| if arg.get_id() == "config" { arg } else { arg.env(Resettable::Reset) });
@@ -175,54 +185,34 @@ fn find_config_path(command: &Command, args: &[OsString]) -> Option<(PathBuf, Va
 }
 
 fn with_defaults_from_file(mut command: Command, path: &Path, source: ValueSource) -> Result<Command, clap::Error> {
-    let refuse = |command: &mut Command, why: String| {
-        command.error(ErrorKind::ValueValidation, format!("configuration file {}: {why}", path.display()))
+    let is_own = |arg: &Arg, key: &str| arg.get_long() == Some(key) && key != "config";
+    let is_shared = |arg: &Arg, key: &str| is_own(arg, key) && arg.get_env().is_some_and(|name| name == CONSISTENCY);
+    let kind_of = |key: &str| {
+        let own = command.get_arguments().filter(|arg| is_own(arg, key));
+        let shared = command.get_subcommands().flat_map(Command::get_arguments).filter(|arg| is_shared(arg, key));
+        own.chain(shared).next().map(values::kind_of)
     };
-    let text =
-        text::read_file(path, text::MAX_SETTINGS_BYTES).map_err(|error| refuse(&mut command, error.to_string()))?;
-    let table: toml::Table = text.parse().map_err(|error: toml::de::Error| refuse(&mut command, error.to_string()))?;
-    for (key, value) in table {
-        let long = key.replace('_', "-");
-        let known = command.get_arguments().find(|arg| arg.get_long() == Some(&long) && long != "config");
-        let Some(id) = known.map(|arg| arg.get_id().clone()) else {
-            // If the path came from `MUSTER_CONFIG`, the file may be meant for another program, such as the main
-            // process of a container.
-            let hint = match source {
-                ValueSource::EnvVariable => "; if the file is meant for another program, add --config /dev/null",
-                _ => "",
-            };
-            return Err(refuse(&mut command, format!("unknown flag --{long}{hint}")));
+    let settings = settings::read_config_file(path, kind_of).map_err(|error| {
+        // If the path came from `MUSTER_CONFIG`, the file may be meant for another program, such as the main process
+        // of a container.
+        let hint = match (&error, source) {
+            (ConfigError::UnknownKey(_), ValueSource::EnvVariable) => {
+                "; if the file is meant for another program, add --config /dev/null"
+            }
+            _ => "",
         };
-        let Some(values) = toml_value_to_strings(value) else {
-            return Err(refuse(
-                &mut command,
-                format!("`{key}` must be a string, a number, a boolean, or a list of those"),
-            ));
+        command.error(ErrorKind::ValueValidation, format!("configuration file {path:?}: {error}{hint}"))
+    })?;
+    for (key, value) in settings {
+        let with_default = |arg: Arg| match arg.get_value_delimiter() {
+            Some(_) => arg.default_values(split_list(&value).map(str::to_owned)).required(false),
+            None => arg.default_value(&value).required(false),
         };
-        command = command.mut_arg(id, |arg| {
-            let values = match arg.get_value_delimiter() {
-                Some(_) => values.iter().flat_map(|list| split_comma_list(list)).map(str::to_owned).collect(),
-                None => values,
-            };
-            arg.default_values(values).required(false)
-        });
+        command = command.mut_args(|arg| if is_own(&arg, &key) { with_default(arg) } else { arg }).mut_subcommands(
+            |subcommand| subcommand.mut_args(|arg| if is_shared(&arg, &key) { with_default(arg) } else { arg }),
+        );
     }
     Ok(command)
-}
-
-fn toml_value_to_strings(value: toml::Value) -> Option<Vec<String>> {
-    use toml::Value;
-    match value {
-        Value::String(text) => Some(vec![text]),
-        Value::Integer(number) => Some(vec![number.to_string()]),
-        Value::Float(number) => Some(vec![number.to_string()]),
-        Value::Boolean(flag) => Some(vec![flag.to_string()]),
-        Value::Datetime(_) | Value::Table(_) => None,
-        Value::Array(items) => items
-            .into_iter()
-            .map(|item| toml_value_to_strings(item).and_then(|mut one| if one.len() == 1 { one.pop() } else { None }))
-            .collect(),
-    }
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ pub mod paths;
 #[cfg(feature = "program")]
 pub mod progress;
 pub mod rate_limit;
+pub mod settings;
 #[cfg(feature = "tasks")]
 pub mod tasks;
 pub mod text;

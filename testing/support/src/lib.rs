@@ -6,5 +6,6 @@ pub mod formats;
 pub mod fuzz;
 pub mod history;
 pub mod seeds;
+pub mod settings;
 pub mod stand_in;
 pub mod transcript;

@@ -84,7 +84,8 @@ mod tests {
     const ARGUMENTS: &str = "ADDRESSES_TEST_ARGUMENTS";
 
     fn describe(arguments: &str) -> String {
-        let cli: crate::Cli = muster_common::flags::try_parse(arguments.split_whitespace().map(Into::into)).unwrap();
+        let parsed = muster_common::flags::try_parse::<crate::Cli>(arguments.split_whitespace().map(Into::into));
+        let Ok(cli) = parsed else { return "error".to_owned() };
         let Ok(client) = cli.connect.build_client() else { return "error".to_owned() };
         let hosts = |urls: Vec<String>| {
             let mut hosts = Vec::from_iter(urls.iter().filter_map(|url| url.split([':', '/']).nth(3)));

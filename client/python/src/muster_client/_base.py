@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar, get_args
 
-from . import _config
+from . import _config, _grammar
 from ._config import Addresses, FilePath
 from ._core import arguments
 from ._core.messages import Request
@@ -76,8 +76,8 @@ class BaseClient(EngineUser):
             timeout: The seconds for each call, including retries (`MUSTER_TIMEOUT`). Default: 10.
             attempt_timeout: How many seconds a node may take to begin its response. Connecting may take half of that.
             user: The user to log in as (`MUSTER_USER`).
-            password: The user's password (`MUSTER_PASSWORD`).
-            token: A token from `muster user login` (`MUSTER_TOKEN`).
+            password: The user's password (`MUSTER_PASSWORD`, or the file in `MUSTER_PASSWORD_FILE`).
+            token: A token from `muster user login` (`MUSTER_TOKEN`, or the file in `MUSTER_TOKEN_FILE`).
             profile: A directory written by `muster user profile` (`MUSTER_PROFILE_DIR`).
             ca: A PEM file with the CAs that verify the servers (`MUSTER_CA`). Default: the system's CAs. With
                 `profile`, `ca` or `cert`, every connection to a node uses TLS, even to an `http://` address.
@@ -97,7 +97,7 @@ class BaseClient(EngineUser):
         if timeout is None:
             timeout = arguments.parse_duration(environment.get("timeout") or "10s")
         if discovery is None:
-            discovery = not _config.parse_switch("MUSTER_NO_DISCOVERY", environment.get("no_discovery") or "false")
+            discovery = not _grammar.parse_switch("MUSTER_NO_DISCOVERY", environment.get("no-discovery") or "false")
         if cluster is None:
             cluster = environment.get("cluster")
         settings = Settings(

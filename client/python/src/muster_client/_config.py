@@ -7,20 +7,15 @@ does the file add to the addresses in the variables. `client/testdata/addresses.
 
 import base64
 import os
-import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
+from . import _grammar
 from ._core import arguments
 from ._core.settings import REGISTRY_PORT, parse_endpoint
 from .errors import InvalidArgumentError
 from .types import ReadConsistency
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 DEFAULT_ENDPOINT = "127.0.0.1:8050"
 
@@ -34,24 +29,41 @@ class Environment:
     def __init__(self, variables: Mapping[str, str]) -> None:
         # An empty variable counts as unset, because Compose files produce those.
         self._variables = {name: value for name, value in variables.items() if value.strip()}
-        self._file = _read_config_file(self._variables["MUSTER_CONFIG"]) if "MUSTER_CONFIG" in self._variables else {}
+        self._file: dict[str, str] = {}
+        if path := self._variables.get("MUSTER_CONFIG"):
+            self._file = _grammar.read_config_file(
+                _grammar.check_value("MUSTER_CONFIG", "path", path, is_variable=True)
+            )
 
     def get(self, flag: str) -> str | None:
-        """Returns the value of a flag such as `registry_address`. The items of a list are separated by commas."""
-        variable = "MUSTER_PROFILE_DIR" if flag == "profile" else f"MUSTER_{flag.upper()}"
-        return self._variables.get(variable) or self._get_from_file(flag)
+        """Returns the value of a flag such as `registry-address`. The items of a list are separated by commas."""
+        return self._get_from_variable(flag) or self._get_from_file(flag)
 
-    def list_address_sources(self) -> list[tuple[str | None, str | None]]:
-        """Returns the endpoints and the registries of each source that has any, in the order of precedence."""
-        variables = self._variables.get("MUSTER_ENDPOINT"), self._variables.get("MUSTER_REGISTRY_ADDRESS")
-        file = self._get_from_file("endpoint"), self._get_from_file("registry_address")
-        return [source for source in (variables, file, (DEFAULT_ENDPOINT, None)) if any(source)]
+    def get_credential(self, flag: str) -> str | None:
+        """Returns `password` or `token` from the first source that has it or its file. In one source, the file wins."""
+        for get in (self._get_from_variable, self._get_from_file):
+            if path := get(f"{flag}-file"):
+                return _grammar.read_credential_file(path)
+            if value := get(flag):
+                return value
+        return None
+
+    def iterate_address_sources(self) -> Iterator[tuple[str | None, str | None]]:
+        """Yields the endpoints and the registries of each source that has any, in the order of precedence."""
+        for get in (self._get_from_variable, self._get_from_file):
+            if any(source := (get("endpoint"), get("registry-address"))):
+                yield source
+        yield DEFAULT_ENDPOINT, None
+
+    def _get_from_variable(self, flag: str) -> str | None:
+        name = "MUSTER_PROFILE_DIR" if flag == "profile" else f"MUSTER_{flag.upper().replace('-', '_')}"
+        value = self._variables.get(name)
+        return value and _grammar.check_value(name, _grammar.SETTINGS[flag], value, is_variable=True)
 
     def _get_from_file(self, flag: str) -> str | None:
+        label = f"`{flag}` in the configuration file"
         value = self._file.get(flag)
-        if isinstance(value, list):
-            return ",".join(map(str, value))
-        return None if value is None else str(value)
+        return value and _grammar.check_value(label, _grammar.SETTINGS[flag], value, is_variable=False)
 
 
 def resolve_addresses(
@@ -59,7 +71,7 @@ def resolve_addresses(
 ) -> tuple[tuple[str, ...], tuple[str, ...], str]:
     """Returns the addresses of nodes and registries, and the scheme for discovered addresses."""
     if endpoints is None and registries is None:
-        endpoints, registries = environment.list_address_sources()[0]
+        endpoints, registries = next(environment.iterate_address_sources())
     endpoints = _split_addresses(endpoints)
     registries = _split_addresses(registries)
     if not endpoints and not registries:
@@ -72,14 +84,6 @@ def resolve_addresses(
     return tuple(endpoints), tuple(parse_endpoint(address, scheme, REGISTRY_PORT) for address in registries), scheme
 
 
-def _read_config_file(path: str) -> dict[str, Any]:
-    try:
-        values = tomllib.loads(Path(path).read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        raise InvalidArgumentError(f"cannot use MUSTER_CONFIG={path}: {error}") from error
-    return {flag.replace("-", "_"): value for flag, value in values.items()}
-
-
 def resolve_certificates(
     environment: Environment, profile: FilePath | None, ca: FilePath | None, cert: FilePath | None, key: FilePath | None
 ) -> tuple[FilePath | None, ...]:
@@ -87,7 +91,7 @@ def resolve_certificates(
     if profile and (ca or cert or key):
         raise InvalidArgumentError("a profile replaces ca, cert and cert_key; pass one or the other")
     if not (profile or ca or cert or key):
-        profile, ca, cert, key = map(environment.get, ("profile", "ca", "cert", "cert_key"))
+        profile, ca, cert, key = map(environment.get, ("profile", "ca", "cert", "cert-key"))
         if environment.get("secret") and not profile:
             raise InvalidArgumentError(
                 "MUSTER_SECRET is set, but the cluster's secret is only for servers and administrators; create a "
@@ -108,10 +112,7 @@ def resolve_consistency(environment: Environment, consistency: str | None, profi
         return arguments.check_consistency(consistency, "MUSTER_CONSISTENCY")
     if not profile or not os.path.lexists(file := Path(profile, "consistency")):
         return "linearizable"
-    try:
-        return arguments.check_consistency(file.read_text(errors="replace").strip(), str(file))
-    except OSError as error:
-        raise InvalidArgumentError(f"cannot use {file}: {error}") from error
+    return arguments.check_consistency(_grammar.read_text(file).strip(), str(file))
 
 
 def format_bearer(token: str) -> str:
@@ -127,7 +128,7 @@ def resolve_authorization(
         raise InvalidArgumentError("pass either a user or a token")
     if user is None and token is None:
         user = environment.get("user")
-        token = environment.get("token")
+        token = environment.get_credential("token") if user is None else None
     if user is None:
         if password is not None:
             raise InvalidArgumentError("a password requires a user")
@@ -135,7 +136,7 @@ def resolve_authorization(
 
     name, colon, attached_password = user.partition(":")
     if password is None:
-        password = attached_password if colon else environment.get("password")
+        password = attached_password if colon else environment.get_credential("password")
     if password is None:
         raise InvalidArgumentError(f"the password of {name} is missing; pass password, or set MUSTER_PASSWORD")
     return f"Basic {base64.b64encode(f'{name}:{password}'.encode()).decode()}"
@@ -146,15 +147,6 @@ def _split_addresses(addresses: Addresses | None) -> list[str]:
     if not all(isinstance(item, str) for item in items):
         raise TypeError("an address must be a str, such as 'HOST:PORT'")
     return [item.strip() for item in items if item.strip()]
-
-
-def parse_switch(name: str, text: str) -> bool:
-    """Parses the value of a boolean variable."""
-    if text.lower() in ("true", "1", "yes", "on", "y", "t"):
-        return True
-    if text.lower() in ("false", "0", "no", "off", "n", "f"):
-        return False
-    raise InvalidArgumentError(f"invalid value {text!r} for {name}; write true or false")
 
 
 def check_cluster_name(name: str) -> str:

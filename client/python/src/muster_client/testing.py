@@ -146,7 +146,7 @@ def _find_real_addresses() -> set[str]:
     addresses = {_config.DEFAULT_ENDPOINT, "localhost:8050", "[::1]:8050"}
     with contextlib.suppress(InvalidArgumentError):
         environment = _config.Environment(os.environ)
-        for source in environment.list_address_sources():
+        for source in environment.iterate_address_sources():
             nodes, registries, _ = _config.resolve_addresses(environment, *source, needs_tls=False)
             addresses |= {url.partition("://")[2] for url in nodes + registries}
     return addresses

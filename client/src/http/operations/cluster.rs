@@ -13,6 +13,7 @@ use crate::api::events::ClusterEvents;
 use crate::api::health::{Check, ClusterHealth, Health};
 use crate::api::integrity::CheckReport;
 use crate::api::kv::{CompactRequest, CompactResponse, PauseRetentionRequest};
+use crate::api::settings;
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
@@ -134,7 +135,11 @@ impl Admin<'_> {
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn set_config(self, name: &str, value: impl Into<String>) -> Result<(), Error> {
         let target = RequestTarget::new("/cluster/config").with_path_segment(name);
-        let value = ConfigValue::new(value.into());
+        // Nodes of earlier releases read only the stored spelling, such as `90m` for `1h30m`. Invalid values are theirs
+        // to refuse.
+        let value = value.into();
+        let stored = settings::ALL.iter().find(|it| it.name == name).and_then(|it| (it.normalize)(&value).ok());
+        let value = ConfigValue::new(stored.unwrap_or(value));
         let request = Request::new_json_write(Method::PUT, target.into_string(), &value)?;
         // Setting a value is idempotent, so the request can be retried.
         self.client

@@ -146,7 +146,7 @@ impl<'a> Query<'a> {
         match Span::from_str(&text) {
             Ok(span) => Ok(Some(span.0)),
             Err(_) => {
-                Err(invalid_parameter(name, &text, "expected a whole number and ms, s, m, h or d, such as 200ms or 5s"))
+                Err(invalid_parameter(name, &text, "expected a number and ms, s, m, h or d, such as 200ms or 1h30m"))
             }
         }
     }
@@ -154,7 +154,13 @@ impl<'a> Query<'a> {
     /// Removes the `time` parameter and parses it as an age or a timestamp.
     pub(super) fn take_time(&mut self) -> Result<Option<Time>, ApiError> {
         let parse = |text: Cow<'_, str>| {
-            Time::from_str(&text).map_err(|why| invalid_parameter("time", &text, &why.to_string()))
+            // An unescaped `+01:00` arrives as ` 01:00`.
+            let with_plus = match text.rsplit_once(' ') {
+                Some((time, offset)) if time.contains(':') && offset.contains(':') => format!("{time}+{offset}"),
+                _ => String::new(),
+            };
+            let time = Time::from_str(&text).or_else(|why| Time::from_str(&with_plus).map_err(|_| why));
+            time.map_err(|why| invalid_parameter("time", &text, &why.to_string()))
         };
         self.take_text("time").map(parse).transpose()
     }
@@ -335,5 +341,12 @@ mod tests {
         let query = |count: usize| String::from_iter((0..count).map(|name| format!("{name}&")));
         assert!(Query::parse(&query(MAX_PARAMETERS)).is_ok());
         assert!(refusal(Query::parse(&query(MAX_PARAMETERS + 1))).contains("more than 32 parameters"));
+    }
+
+    #[test]
+    fn the_plus_sign_of_an_offset_needs_no_escape() {
+        let time = |query| Query::parse(query).unwrap().take_time().map(|time| time.unwrap().to_string()).ok();
+        assert_eq!(time("time=2027-01-05T15:51:54+01:00").unwrap(), "2027-01-05T14:51:54Z");
+        assert_eq!(time("time=2027-01-05+15:51"), None);
     }
 }

@@ -199,7 +199,7 @@ pub struct Flags {
     ///
     /// The ring spreads the copies of a key over as many zones as possible. With three or more zones, no zone gets half
     /// of the votes. By default, each node is its own zone.
-    #[arg(long, env = "MUSTER_ZONE", value_name = "NAME", value_parser = value::parse_zone)]
+    #[arg(long, env = "MUSTER_ZONE", value_name = "NAME", value_parser = value::parse_name)]
     #[arg(help_heading = "Cluster")]
     pub(crate) zone: Option<String>,
 
@@ -494,7 +494,7 @@ mod tests {
             (&["--name", "a\nb"], "printable"),
             (&["--cluster", ""], "1 to 64 bytes"),
             (&["--zone", ""], "1 to 64 bytes"),
-            (&["--zone", "a "], "invalid zone"),
+            (&["--zone", "a "], "cannot use --zone"),
             (&["--http", "8050"], "host:port"),
             (&["--http", "127.0.0.1:8051", "--peer", "0.0.0.0:8051"], "same TCP port"),
             (&["--allowed-networks", "lan"], "10.0.0.0/24"),
@@ -527,6 +527,25 @@ mod tests {
             let refused = run(args).unwrap_err();
             assert!(refused.contains(why), "{args:?}: {refused}");
         }
+    }
+
+    #[test]
+    fn settings_follow_the_shared_table() {
+        let keys = "switch=hold-version duration=slow-request size=cache-size path=data-dir archive=archive name=zone \
+                    cluster=cluster list=registry-address";
+        muster_test_support::settings::check_program(keys, |kind, args| {
+            let flags = try_parse(["muster-node".into()].into_iter().chain(args)).map_err(|error| error.to_string())?;
+            Ok(match kind {
+                "switch" => flags.hold_version.to_string(),
+                "duration" => flags.slow_request.0.as_millis().to_string(),
+                "size" => flags.cache_size.0.to_string(),
+                "path" => flags.data_dir.display().to_string(),
+                "archive" => flags.archive.location.unwrap().to_string(),
+                "name" => flags.zone.unwrap(),
+                "cluster" => flags.cluster,
+                _ => flags.registry_address.join(" "),
+            })
+        });
     }
 
     #[test]

@@ -68,14 +68,6 @@ pub(super) fn parse_name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Parses a zone name. Rejects surrounding whitespace, which environment files preserve at the end of a line.
-pub(super) fn parse_zone(text: &str) -> Result<String, String> {
-    if text.trim() != text {
-        return Err(format!("invalid zone `{text}`: remove the spaces around `{}`", text.trim()));
-    }
-    parse_name(text)
-}
-
 /// Parses `--max-value-size`.
 pub(super) fn parse_max_value_size(text: &str) -> Result<Size, String> {
     let size: Size = text.parse().map_err(|error| format!("{error}"))?;

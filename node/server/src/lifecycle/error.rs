@@ -54,6 +54,9 @@ pub enum StartError {
     /// The node cannot run as a read replica, for this reason.
     #[error("this node cannot start with --replica, because {0}")]
     ReadReplica(&'static str),
+    /// The node was about to bootstrap a cluster with a name that looks wrong.
+    #[error("no cluster with this name was found, and none was created, because --cluster looks wrong: {0}")]
+    MistakenClusterName(muster_common::settings::Mistake),
     /// The OS failed to provide a resource, such as a thread or a signal handler.
     #[error("failed to start: {0}; check the process's resource limits (ulimit -a)")]
     System(#[from] io::Error),

@@ -40,6 +40,7 @@ scenarios! {
     env_passes_usable_values_and_no_credentials,
     files_may_have_a_byte_order_mark,
     apply_refuses_what_render_would,
+    settings_are_read_as_people_save_them,
     render_shares_a_directory,
     render_refuses_a_link,
     #[ignore = "needs Linux and root"]

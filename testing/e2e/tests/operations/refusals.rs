@@ -370,7 +370,7 @@ async fn flags_that_make_no_sense() {
         &["--heartbeat", "0s"],
         &["--heartbeat", "200ms", "--election-timeout", "300ms"],
         &["--max-value-size", "17MiB"],
-        &["--cache-size", "1.5GiB"],
+        &["--cache-size", "1.5GB"],
         &["--snapshot-every", "10"],
         &["--config", "/nonexistent/muster.toml"],
         &["surplus"],

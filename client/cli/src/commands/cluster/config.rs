@@ -68,3 +68,45 @@ impl Config {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use muster_client::api::quantity::{Size, Span};
+    use muster_client::api::time::Time;
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+
+    #[test]
+    fn every_printed_setting_is_read_back() {
+        let seed = muster_test_support::seeds::first(1);
+        let mut random = StdRng::seed_from_u64(seed);
+        for _ in 0..5_000 {
+            // Numbers of every length, which are often a whole number of some unit.
+            let unit = [1, 1_000, 60_000, 3_600_000, 1 << 10, 1 << 20, 1 << 30][random.random_range(0..7)];
+            let number = (random.random::<u64>() >> random.random_range(0..64)) / unit * unit;
+            let (span, size, switch) = (Span(Duration::from_millis(number)), Size(number), Switch(random.random()));
+            assert_eq!(span.to_string().parse(), Ok(span), "seed {seed}");
+            assert_eq!(size.to_string().parse(), Ok(size), "seed {seed}");
+            assert_eq!(switch.to_string().parse(), Ok(switch), "seed {seed}");
+            for time in [Time::Ago(span), Time::At(number % 250_000_000_000)] {
+                assert_eq!(time.to_string().parse(), Ok(time), "seed {seed}");
+            }
+            for setting in settings::ALL {
+                let texts = [span.to_string(), size.to_string(), switch.to_string(), number.to_string()];
+                for stored in texts.iter().filter_map(|text| (setting.normalize)(text).ok()) {
+                    assert_eq!((setting.normalize)(&stored).as_ref(), Ok(&stored), "seed {seed}");
+                }
+            }
+
+            // Tables round sizes to two digits, and ages down to a whole unit.
+            let Size(rounded) = output::format_size(number / 2).parse().unwrap();
+            assert!(rounded.abs_diff(number / 2) <= number / 32, "seed {seed}: {number}");
+            let Span(age) = output::format_age(span.0).parse().unwrap();
+            assert!((span.0 / 2..=span.0).contains(&age), "seed {seed}: {number}");
+        }
+    }
+}

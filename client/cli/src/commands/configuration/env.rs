@@ -17,10 +17,12 @@ use crate::failure::{Failure, Status};
 use crate::output;
 
 /// The variables that hold credentials, or name a file that may hold them.
-const CREDENTIALS: [&str; 8] = [
+const CREDENTIALS: [&str; 10] = [
     "MUSTER_USER",
     "MUSTER_PASSWORD",
+    "MUSTER_PASSWORD_FILE",
     "MUSTER_TOKEN",
+    "MUSTER_TOKEN_FILE",
     "MUSTER_SECRET",
     "MUSTER_PROFILE_DIR",
     "MUSTER_CERT",

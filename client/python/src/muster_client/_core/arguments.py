@@ -5,6 +5,7 @@ import math
 import re
 import sys
 from datetime import timedelta
+from fractions import Fraction
 from typing import Protocol
 from urllib.parse import quote
 
@@ -16,6 +17,15 @@ MAX_STORED_KEY = 16 << 10
 """The longest key that etcd's API can write. Such keys appear in listings, and may be used outside of URL paths."""
 MIN_TTL = 1.0
 MAX_TTL = 10 * 365 * 24 * 3600.0
+
+_MILLISECONDS = {
+    "ms": 1,
+    **dict.fromkeys(("s", "sec", "second", "seconds"), 1000),
+    **dict.fromkeys(("m", "min", "minute", "minutes"), 60_000),
+    **dict.fromkeys(("h", "hour", "hours"), 3_600_000),
+    **dict.fromkeys(("d", "day", "days"), 86_400_000),
+    **dict.fromkeys(("w", "week", "weeks"), 604_800_000),
+}
 
 
 class HasLeaseId(Protocol):
@@ -170,8 +180,11 @@ def format_duration(seconds: float) -> str:
 
 
 def parse_duration(text: str) -> float:
-    """Parses a duration such as `500ms` or `1m` into seconds."""
-    match = re.fullmatch(r"([0-9]+)(ms|s|m|h|d)", text)
-    if not match:
-        raise InvalidArgumentError(f"invalid duration {text!r}; write a whole number and ms, s, m, h or d, such as 5s")
-    return int(match[1]) * {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}[match[2]] / 1000
+    """Parses a duration such as `500ms`, `1.5s` or `1h30m` into seconds."""
+    term = r"([0-9]{1,20}(?:\.[0-9]{1,19})?) ?([a-z]+)"
+    terms = re.findall(term, text) if re.fullmatch(rf"{term}(?: ?{term})*", text) else []
+    if terms and all(unit in _MILLISECONDS for _, unit in terms):
+        parts = [Fraction(number) * _MILLISECONDS[unit] for number, unit in terms]
+        if all(part.denominator == 1 for part in parts) and sum(parts) < 2**64:
+            return float(sum(parts) / 1000)
+    raise InvalidArgumentError(f"invalid duration {text[:64]!r}; write a number and ms, s, m, h or d, such as 1h30m")

@@ -1,5 +1,6 @@
 """The login and the TLS settings. The files are read again when they change."""
 
+import codecs
 import logging
 import ssl
 from collections.abc import Callable, Iterable
@@ -7,6 +8,7 @@ from functools import cache
 from pathlib import Path
 from typing import Generic, TypeVar
 
+from .. import _grammar
 from .._core.settings import Settings
 from ..errors import InvalidArgumentError
 from .tasks import now
@@ -53,7 +55,12 @@ class Credentials:
         if self._settings.ca is None:
             context.load_default_certs()
             return context, None
-        context.load_verify_locations(self._settings.ca)
+        pem = _read_pem(self._settings.ca)
+        if "BEGIN TRUSTED CERTIFICATE" in pem:
+            # OpenSSL reads its own format only from a file.
+            context.load_verify_locations(self._settings.ca)
+        else:
+            context.load_verify_locations(cadata=pem)
         cas = zip(context.get_ca_certs(), context.get_ca_certs(binary_form=True), strict=True)
         from_secret = b"".join(der for fields, der in cas if SECRET_CA_PREFIX in str(fields["subject"]))
         if not from_secret:
@@ -65,6 +72,10 @@ class Credentials:
     def _new_context(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if self._settings.cert:
+            for path in (self._settings.cert, self._settings.cert_key):
+                # OpenSSL reads these only from files, and a converted copy would put the private key on another disk.
+                if path and _read_bytes(path).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+                    raise ValueError(f"{path.name} is UTF-16; save the text as UTF-8")
             # Without a password, OpenSSL would prompt for one if the key is encrypted.
             context.load_cert_chain(self._settings.cert, self._settings.cert_key, password="")
         return context
@@ -96,10 +107,20 @@ class _Reloading(Generic[T]):
         return self._value
 
     def _read_files(self) -> list[bytes]:
-        return [path.read_bytes() for path in self._paths]
+        return [_read_bytes(path) for path in self._paths]
 
     def _describe_failure(self, error: Exception) -> str:
         return f"cannot use {', '.join(map(str, self._paths))}: {error}"
+
+
+def _read_bytes(path: Path) -> bytes:
+    return _grammar.read_bytes(path, _grammar.MAX_PEM_BYTES)
+
+
+def _read_pem(path: Path) -> str:
+    """Returns PEM in ASCII, with each section at the start of a line. OpenSSL would silently skip any other."""
+    text = _grammar.decode(_read_bytes(path)).replace("----------BEGIN ", "-----\n-----BEGIN ")
+    return "".join(f"{line.strip()}\n" for line in text.encode("ascii", "ignore").decode().splitlines()) or "\n"
 
 
 @cache

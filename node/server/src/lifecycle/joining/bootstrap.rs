@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use log::{info, warn};
 use muster_cluster::world;
+use muster_common::settings::{Kind, Source};
 use muster_store::datadir::restored::RestoredData;
 use muster_store::model::{Author, records, settings};
 use muster_store::threads::run_blocking_in_place;
@@ -103,6 +104,12 @@ impl ClusterJoiner {
                     continue;
                 }
                 Decision::Bootstrap => {
+                    // A name with a stray quote or space finds no cluster, and must not start a second one. Restored
+                    // data may come from a cluster that really had such a name.
+                    let mistake = Kind::ClusterName.find_mistake(&self.context.flags.cluster, Source::Variable);
+                    if let (Some(mistake), None) = (mistake, self.context.restored()) {
+                        return Err(StartError::MistakenClusterName(mistake));
+                    }
                     if let Some(id) = self.claim_cluster().await? {
                         return Ok(Outcome::Bootstraps(id));
                     }
