@@ -103,19 +103,21 @@ async fn a_transaction_whose_results_cannot_fit_is_refused_before_it_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_applied_transaction_whose_results_do_not_fit_has_an_unknown_outcome() {
     let cluster = Cluster::start(1).await;
+    let client = connect(cluster.endpoint(0)).await.unwrap();
+    let before = put(&client, "count", "0", 0).await as u64;
+    let applied_at = |later: u64| format!("applied at revision {}", before + later);
     let value = "v".repeat(1 << 20);
     let txn = count_and_read(&[json!({"put": {"key": "new", "text": value}})], "new");
     let response = cluster.http.post(cluster.nodes[0].url("/txn"), &txn).expect(500).await;
-    assert_eq!((response.error().outcome, response.revision()), (Some(Outcome::Unknown), 2));
+    assert_eq!((response.error().outcome, response.revision()), (Some(Outcome::Unknown), before + 1));
 
     let run = muster_reading(&["--endpoint", &cluster.endpoint(0), "txn"], txn.to_string().as_bytes()).await;
-    assert!(run.exits(6).err.contains("applied at revision 3"));
+    assert!(run.exits(6).err.contains(&applied_at(2)));
     assert_eq!(cluster.http.get(cluster.nodes[0].url("/kv/count")).ok().await.text(), "2", "retries add nothing");
 
     let mut success: Vec<RequestOp> = vec![prefix("etcd").into(); 70];
     success.insert(0, PutRequest { key: "etcd".into(), value: value.into(), ..Default::default() }.into());
-    let client = connect(cluster.endpoint(0)).await.unwrap();
     let error =
         client.call_unary::<Done>(Method::Txn, &TxnRequest { success, ..Default::default() }).await.unwrap_err();
-    assert!(error.code == Code::Unknown && error.message.contains("applied at revision 4"), "{error}");
+    assert!(error.code == Code::Unknown && error.message.contains(&applied_at(3)), "{error}");
 }
