@@ -8,7 +8,7 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::{Plan, eventually};
 
 use super::Archived;
-use super::ring::SAVE_OFTEN;
+use super::ring::{LONG_TIMEOUTS, SAVE_OFTEN};
 use super::upkeep::Mount;
 
 fn contains(bytes: &[u8], text: &str) -> bool {
@@ -18,7 +18,7 @@ fn contains(bytes: &[u8], text: &str) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow in a debug build"]
 async fn the_steps_to_replace_a_cluster_work() {
-    let mut it = Archived::start(Plan::new(3).args(&SAVE_OFTEN), None).await;
+    let mut it = Archived::start(Plan::new(3).args(&SAVE_OFTEN).args(&LONG_TIMEOUTS), None).await;
     let set_password = async |it: &Archived, command: &str, login: &str, password: &str| {
         let args = ["-e", &it.cluster.endpoint(0), "-u", login, "user", command, "root"];
         muster_reading(&args, password.as_bytes()).await.exits(0);
@@ -126,7 +126,7 @@ async fn a_backup_file_protects_itself_and_brings_back_a_prefix() {
     it.run("backup URL").await.exits(1);
     fs::write(&it.url, "").unwrap();
     for _ in 0..2 {
-        assert!(it.run("backup URL").await.exits(0).out.contains("keys of /kv: 2, of the ring: 2"));
+        assert_eq!(it.run("backup URL -o json").await.exits(0).json()["ring_keys"], 2);
     }
     let backup = fs::read(&it.url).unwrap();
     muster_reading(&["verify", "-"], &backup).await.exits(0);

@@ -15,6 +15,8 @@ use super::upkeep::Mount;
 use super::{Archived, next_second};
 
 pub(super) const SAVE_OFTEN: [&str; 2] = ["--archive-ring-interval", "1s"];
+/// For clusters that must keep their leader on a busy machine.
+pub(super) const LONG_TIMEOUTS: [&str; 4] = ["--heartbeat", "200ms", "--election-timeout", "1500ms"];
 
 impl Archived {
     /// Writes the key `color` of both keyspaces, and waits until both writes are archived. Returns the revision.
@@ -84,8 +86,20 @@ async fn the_ring_is_saved_without_a_snapshot() {
     assert!(summary.exits(0).out.contains("ring age"));
     it.lose_all_disks();
     assert!(it.offline("archive status").await.exits(0).out.contains("ring        as of"));
-    assert!(it.offline("verify URL --max-age 1h").await.exits(0).out.contains("The ring is as of"));
-    assert_eq!(it.restored_colors("").await, ["blue", "blue"]);
+    assert!(it.restore("--isolated").await.exits(0).out.contains("The ring is as of"));
+    it.cluster.nodes[0].start().await;
+    assert_eq!(it.colors().await, ["blue", "blue"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn a_restore_says_when_it_falls_back_to_an_earlier_save() {
+    let mut it = Archived::start(Plan::new(1).without_registry().args(&SAVE_OFTEN), None).await;
+    for color in ["green", "blue"] {
+        it.archive_color(color).await;
+    }
+    it.lose_all_disks();
+    it.offline("verify URL --max-age 1h").await.exits(0);
 
     // Nodes that were restored with different rings must not take their data for the same.
     let staged_checksum = async || {
@@ -132,7 +146,7 @@ async fn a_point_gets_the_last_ring_before_it() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for several heartbeats"]
 async fn by_default_a_ring_is_saved_within_a_minute_and_only_if_it_has_changed() {
-    let mut it = Archived::start(Plan::new(3), None).await;
+    let mut it = Archived::start(Plan::new(3).args(&LONG_TIMEOUTS), None).await;
     it.run("cluster transfer-leader n1").await.exits(0);
     let began = Instant::now();
     it.archive_color("red").await;
@@ -186,7 +200,7 @@ async fn saves_pause_while_an_old_one_cannot_be_deleted() {
 #[ignore = "slow in a debug build"]
 async fn the_last_complete_ring_outlasts_the_retention_while_slots_are_unavailable() {
     let plan = Plan::new(5).args(&SAVE_OFTEN).args(&["--archive-retention", "6s", "--replace-after", "1h"]);
-    let mut it = Archived::start(plan, None).await;
+    let mut it = Archived::start(plan.args(&LONG_TIMEOUTS), None).await;
     it.run("cluster transfer-leader n1").await.exits(0);
     for number in 0..50 {
         it.cluster.http.put(it.cluster.nodes[0].url(&format!("/d/{number}")), "value").ok().await;
