@@ -18,7 +18,7 @@ use muster_store::integrity::salvage::wait_until_durable;
 use muster_store::log::LogRecord;
 use muster_store::model::auth::users::Users;
 use muster_store::model::{ClusterOperation, Command, Operation, Position, Write, settings};
-use muster_store::state::{StateEntry, StateSummary};
+use muster_store::state::{State, StateEntry, StateSummary};
 use muster_store::storage::{StoppedReplica, Storage};
 use uuid::Uuid;
 
@@ -32,7 +32,7 @@ use crate::peers::tagged::Tagged;
 /// used some of these revisions, and a revision must never identify two different writes.
 pub const SKIPPED_REVISIONS: u64 = 1_000_000_000;
 
-/// How much of the log [`read_pending_users`] holds in memory at once.
+/// How much of the log is held in memory at once.
 const READ_BYTES: u64 = 1 << 20;
 
 /// A summary of the Raft log and the state on a stopped node's disk.
@@ -172,6 +172,28 @@ pub fn read_pending_users(storage: &Storage) -> Users {
         }
     }
     users
+}
+
+/// Returns a temporary copy of the state with the whole log applied, as a recovery would apply it, or `None` if the log
+/// has no further entries. The log must not change meanwhile. Blocks.
+///
+/// # Errors
+/// Fails if an entry cannot be read, or the disk has no room for the copy.
+pub fn apply_whole_log_to_copy(storage: &Storage) -> io::Result<Option<State>> {
+    let Some(last) = storage.log().bounds().last.filter(|last| Some(*last) > storage.state().applied()) else {
+        return Ok(None);
+    };
+    let copy = storage.state().make_scratch_copy().map_err(io::Error::other)?;
+    while copy.applied() < Some(last) {
+        let next = copy.applied().map_or(0, |applied| applied.index + 1);
+        let records = storage.log().read(next, last.index + 1, READ_BYTES).map_err(io::Error::other)?;
+        if records.first().is_none_or(|first| first.position.index != next) {
+            return Err(io::Error::other(format!("entry {next} is missing from the log")));
+        }
+        let entries = records.iter().map(|record| decode_entry(record.position, &record.payload));
+        copy.apply(&entries.collect::<io::Result<Vec<_>>>()?).map_err(io::Error::other)?;
+    }
+    Ok(Some(copy))
 }
 
 /// Returns whether the node `id` of `cluster` runs at `address`, and is allowed to vote. There is no timeout.

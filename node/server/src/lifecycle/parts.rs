@@ -156,7 +156,8 @@ impl NodeParts {
             identity.clone(),
             keyspace.clone(),
             ring.ring.clone(),
-            storage.state().clone(),
+            storage.clone(),
+            replication.guard.clone(),
             cluster.clone(),
         );
         let services = Services {

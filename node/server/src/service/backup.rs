@@ -15,11 +15,13 @@ use muster_cluster::runtime::Cluster;
 use muster_cluster::world;
 use muster_common::checksum::BLOCK;
 use muster_common::tasks;
+use muster_replication::raft::{VoteGuard, offline};
 use muster_ring_core::record::timestamp_to_millis;
 use muster_ring_core::{Record, Version};
 use muster_store::model::ReadError;
 use muster_store::model::backup::Item;
-use muster_store::state::{Reader, State};
+use muster_store::state::Reader;
+use muster_store::storage::Storage;
 use ring::digest::{Context, SHA256};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -84,7 +86,8 @@ pub struct Backups {
     identity: Arc<NodeIdentity>,
     keyspace: Arc<Keyspace>,
     ring: Arc<Ring>,
-    state: Arc<State>,
+    storage: Arc<Storage>,
+    guard: Arc<VoteGuard>,
     /// Has the peer keys, which show whether the cluster is secured.
     gossip: Cluster,
     /// Limits concurrent backups, because each backup pins the tables and memtables of its snapshot.
@@ -96,10 +99,11 @@ impl Backups {
         identity: Arc<NodeIdentity>,
         keyspace: Arc<Keyspace>,
         ring: Arc<Ring>,
-        state: Arc<State>,
+        storage: Arc<Storage>,
+        guard: Arc<VoteGuard>,
         gossip: Cluster,
     ) -> Self {
-        Self { identity, keyspace, ring, state, gossip, permits: Arc::new(Semaphore::new(2)) }
+        Self { identity, keyspace, ring, storage, guard, gossip, permits: Arc::new(Semaphore::new(2)) }
     }
 
     /// Starts a backup, and returns its revision and its byte stream. Unless it is marked as stale, the backup includes
@@ -129,9 +133,18 @@ impl Backups {
         } else {
             None
         };
-        let state = self.state.clone();
-        let reader = world::spawn_blocking(move || state.reader()).await;
-        let reader = reader.map_err(|error| ReadError::Storage(error.to_string()))??;
+        let is_fenced = self.keyspace.check_not_fenced().is_err();
+        if is_fenced && let Some(other) = self.guard.find_member_with_longer_log().await {
+            return Err(ReadError::NotReady(format!(
+                "this node may lack the last writes of its fenced cluster, because {other} has a longer log; run \
+                 `muster backup --stale` with that node as --endpoint"
+            )));
+        }
+        let storage = self.storage.clone();
+        // The thread keeps the permit, because it goes on after the client has given up.
+        let opened = world::spawn_blocking(move || (open_reader(&storage, is_fenced), permit)).await;
+        let (reader, permit) = opened.map_err(|error| ReadError::Storage(error.to_string()))?;
+        let reader = reader?;
         let revision = reader.revision();
         let summary = Summary {
             cluster: self.identity.cluster_id(),
@@ -155,6 +168,24 @@ impl Backups {
         });
         Ok((revision, stream::poll_fn(move |cx| written.poll_recv(cx))))
     }
+}
+
+/// Opens the view of `/kv` that a backup saves. Blocks.
+///
+/// After a crash, a node may not know that its last entries were committed and acknowledged. Normally the next leader
+/// tells it, but a fenced cluster elects none. Its backup therefore includes the whole log. The node's own state must
+/// not, because after `unfence` a leader may replace the entries that were not committed.
+fn open_reader(storage: &Storage, is_fenced: bool) -> Result<Reader, ReadError> {
+    if !is_fenced {
+        return storage.state().reader();
+    }
+    let copy = offline::apply_whole_log_to_copy(storage).map_err(|error| {
+        ReadError::Storage(format!(
+            "failed to include the last writes of the log: {error}; to read them, stop the node, and run \
+             `muster-node recover --isolated` on a copy of its data directory"
+        ))
+    })?;
+    copy.as_ref().unwrap_or(storage.state()).reader()
 }
 
 /// Writes a backup and fills in the counts of its `summary`. Without `ring`, the summary records that the ring was

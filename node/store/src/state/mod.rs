@@ -186,9 +186,31 @@ impl State {
         #[cfg(simulated)]
         muster_cluster::world::disk::synced(dir).map_err(|error| OpenError::io("sync", dir, error))?;
         let applied = read_applied_state(&generation)?;
-        let engine = generation.engine()?;
-        engine.set_initial_position(applied.position);
-        engine.event_log().open(applied.history, Access::ReadWrite)?;
+        generation.engine()?.event_log().open(applied.history, Access::ReadWrite)?;
+        Ok(Self::from_generation(dir, generation, applied, options)?)
+    }
+
+    /// Returns a temporary copy of the state without its history, to which the caller can apply entries that this state
+    /// must not apply. Its files are deleted once it and its readers are dropped, or else at the next start. Blocks.
+    pub fn make_scratch_copy(&self) -> Result<Self, StateError> {
+        let mut view = self.snapshot_view()?;
+        view.omit_history()?;
+        let (mut reader, mut writer) = (view.start_reading()?, self.receive_snapshot()?);
+        while let Some(frame) = reader.next_frame()? {
+            writer.write_frame(&frame)?;
+        }
+        let generation = writer.finish()?.generation;
+        let applied = read_applied_state(&generation)?;
+        Self::from_generation(&self.dir, generation, applied, &self.options)
+    }
+
+    fn from_generation(
+        dir: &Path,
+        generation: Generation,
+        applied: AppliedState,
+        options: &StorageOptions,
+    ) -> Result<Self, StateError> {
+        generation.engine()?.set_initial_position(applied.position);
         let lessor = read::load_lessor(&generation)?;
         let sessions = Sessions::load(&generation)?;
         let ClusterRows { configuration, layout, users } = ClusterRows::read_latest(&generation)?;

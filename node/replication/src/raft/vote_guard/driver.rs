@@ -367,6 +367,14 @@ impl VoteGuard {
         }
     }
 
+    /// Returns the name of the member whose log ends last, by term and then by index, if that is later than this node's
+    /// log. Members that do not respond are left out.
+    pub async fn find_member_with_longer_log(&self) -> Option<String> {
+        let records = self.query_members_for_own_records().await.responses;
+        let (id, record) = records.into_iter().max_by_key(|(_, record)| record.last_entry)?;
+        (record.last_entry > self.context.storage.log().bounds().last).then(|| self.context.view.name(id))
+    }
+
     /// Queries the other voters, and the live nodes that belong to this cluster.
     async fn query_members_for_own_records(&self) -> RecallRound {
         let view = &self.context.view;
