@@ -148,6 +148,9 @@ pub struct RingNode {
     pub zone: String,
     /// Whether the node responds, according to gossip.
     pub alive: bool,
+    /// Whether the node was a member before a recovery, and owns slots of which the recovered node had no copy.
+    #[serde(default)]
+    pub awaited: bool,
     /// How many slots the node owns.
     pub slots: usize,
     /// How many slots the node will own after all moves. 0 means that the node is leaving, or has left but may still

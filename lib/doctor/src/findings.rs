@@ -483,8 +483,17 @@ impl<'a> Report<'a> {
         let Some(ring) = views::merge_ring_reports(&evidence.nodes).filter(|ring| ring.unavailable > 0) else { return };
         let verb = if ring.unavailable == 1 { "has" } else { "have" };
         let slots = format!("{} of {} slots of the ring {verb} too few live owners", ring.unavailable, ring.slots);
-        let (down, mut running): (Vec<&RingNode>, Vec<_>) = down_slot_owners(&ring)
-            .partition(|owner| self.is_down(owner.id) && !runs_without_serving(evidence, owner.id));
+        let (awaited, others): (Vec<&RingNode>, Vec<_>) = down_slot_owners(&ring).partition(|owner| owner.awaited);
+        if let Some(cause) = describe_owners(&awaited, "missing since a recovery") {
+            self.explained.extend(awaited.iter().map(|owner| owner.id));
+            let what = format!("{slots}, because {cause}: requests for their keys fail");
+            self.add(Code::RING_UNAVAILABLE.critical(what, crate::AWAITED_DISKS_ADVICE));
+            if others.is_empty() {
+                return;
+            }
+        }
+        let (down, mut running): (Vec<&RingNode>, Vec<_>) =
+            others.into_iter().partition(|owner| self.is_down(owner.id) && !runs_without_serving(evidence, owner.id));
         if let Some(at) = self.no_leader
             && down.iter().all(|owner| self.explained.contains(&owner.id))
         {

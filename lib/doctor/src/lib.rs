@@ -24,6 +24,11 @@ pub const FENCED_ADVICE: &str = "To join the successor, save any writes that onl
     --stale`, stop the node, and run `muster-node rejoin`. If the takeover was a mistake, stop the successor, and run \
     `muster-node unfence` on each stopped old node. See docs/operations/losing-a-site.md.";
 
+/// What to do about ring slots of which the survivor of a recovery had no copy. The nodes print it too.
+pub const AWAITED_DISKS_ADVICE: &str = "If you have these disks, run `muster-node rejoin --even-if-no-quorum` on each, and \
+    start its node. If a disk is permanently lost, `muster cluster retire NODE --abandon-data` gives up the keys that only \
+    such disks have. Save the ring from a backup or the archive first: see docs/operations/losing-a-site.md.";
+
 /// The advice for a node that has returned without its disk, and bootstrapped a second cluster. The nodes print it too.
 pub const LOST_DISK_ADVICE: &str = "If its data directory is only not mounted, stop the node, mount it, and start the \
     node. To join the older cluster without that disk, save any new writes with `muster backup --stale`, stop the node, \
@@ -37,7 +42,7 @@ pub const RESTORED_DISKS_ADVICE: &str = "Bring back the current disks if you hav
     diverged. The cluster will lack the /kv writes that only other disks \
     have. (3) Run it there again with `--confirm CLUSTER_ID`, and start that node. (4) Run `muster-node rejoin \
     --data-dir DIR --even-if-no-quorum` on each other node, and start it. (5) Start the clients once `muster status \
-    ring` lists each node only once; until then, reads of the ring can miss keys. See \
+    ring` lists each node only once; until then, reads of the ring can fail or miss keys. See \
     docs/operations/machine-snapshots.md";
 
 /// The advice for nodes that advertise the same address. The nodes print it too.

@@ -82,8 +82,8 @@ pub struct Member {
     pub left: Option<u64>,
     /// False once the node has left and has handed off all its records, or was forgotten.
     pub has_data: bool,
-    /// Whether the node has lost slots without a move, in a recovery or because it was abandoned, and has not handed off
-    /// its records since. Its files may then hold the last copy of some keys.
+    /// Whether the node was abandoned with its slots, or had slots that the survivor of a recovery lacked, and has neither
+    /// returned nor handed off its records since. Its files may then hold the last copy of some keys.
     pub has_lost_slots: bool,
 }
 
@@ -281,6 +281,17 @@ impl Layout {
         self.member(id).is_some_and(|member| member.has_data)
     }
 
+    /// Whether `node` is a member from before a recovery that still owns slots, because the survivor had no copy of them.
+    pub fn is_disk_awaited(&self, node: NodeNumber) -> bool {
+        self.members.get(&node).is_some_and(|member| member.left.is_some() && member.has_lost_slots)
+            && self.slots.iter().any(|slot| slot.is_held_by(node))
+    }
+
+    /// Returns all members whose disk is [awaited](Self::is_disk_awaited).
+    pub fn awaited_disks(&self) -> BTreeSet<NodeNumber> {
+        self.members.keys().copied().filter(|node| self.is_disk_awaited(*node)).collect()
+    }
+
     /// The members that should own slots.
     pub fn placement_candidates(&self) -> Vec<Candidate<'_>> {
         let members = self.members.iter().filter(|(_, member)| member.left.is_none());
@@ -344,6 +355,11 @@ impl Slot {
     /// Whether a node is one of the [holders](Self::data_holders).
     pub fn is_held_by(&self, node: NodeNumber) -> bool {
         self.write_groups().any(|group| group.contains(&node))
+    }
+
+    /// Whether a node has a copy of the slot. A node that is still copying it has none.
+    pub fn has_copy_on(&self, node: NodeNumber) -> bool {
+        self.owners.contains(&node) || self.read_group().contains(&node)
     }
 
     /// Returns the nodes that must copy the slot's data before they may serve it.

@@ -64,8 +64,10 @@ pub struct PlannerInput {
     /// The leader.
     pub leader: Uuid,
     /// The ring node number that the leader's local data belongs to. It matters after a recovery from one disk, when
-    /// the leader is the only node with data, and so gets all slots.
+    /// the leader is the only node with data.
     pub survivor: Option<NodeNumber>,
+    /// Whether the cluster is an isolated copy, to which no other disk can ever return.
+    pub is_isolated: bool,
     /// How many nodes should own a slot.
     pub copies: usize,
     /// The nodes that should be members of the ring.
@@ -140,15 +142,18 @@ pub fn plan_next_layout_change(layout: &Layout, input: &PlannerInput) -> Option<
     if change == layout.empty_change() { None } else { Some(change) }
 }
 
-/// Plans the change after a recovery from one disk, which gives all slots to the surviving node. Other nodes may return
-/// with their data and hand it off.
+/// Plans the change after a recovery from one disk. The surviving node gets the slots of which it has a copy.
+///
+/// The other slots keep their owners, so that their keys are unavailable instead of absent. Such a slot works again once
+/// a quorum of its owners has [returned](plan_succession), or the others were [forgotten](plan_forget_member).
+/// `testing/models/recovery.pml` is the model.
 fn plan_change_after_recovery(layout: &Layout, input: &PlannerInput) -> LayoutChange {
     // Reuse the surviving node's number only if the ring has not forgotten that member. A node with a forgotten number
     // quarantines its data at every start, so it needs a new number before it can own slots.
     let survivor = input.survivor.filter(|number| layout.members.get(number).is_some_and(|member| member.has_data));
     let survivor = survivor.unwrap_or_else(|| next_node_number(layout));
     // Mark all other members as having left.
-    let lost_slots = layout.slots.iter().filter(|slot| !slot.read_group().contains(&survivor));
+    let lost_slots = layout.slots.iter().filter(|slot| !slot.has_copy_on(survivor));
     let lost_owners = BTreeSet::from_iter(lost_slots.flat_map(Slot::data_holders));
     let mut members = Vec::new();
     for (number, member) in layout.members.iter().filter(|(number, _)| **number != survivor) {
@@ -158,8 +163,12 @@ fn plan_change_after_recovery(layout: &Layout, input: &PlannerInput) -> LayoutCh
     }
     let name = input.node_name(input.leader);
     members.push((survivor, Member { id: input.leader, name, has_data: true, ..Member::default() }));
-    let slot = Slot { epoch: layout.version + 1, owners: vec![survivor], next: None };
-    let slots = (0..layout.slots.len()).map(|at| (at, slot.clone())).collect();
+    let mut slots = Vec::new();
+    for (at, slot) in layout.slots.iter().enumerate() {
+        let is_served = slot.has_copy_on(survivor) || input.is_isolated;
+        let owners = if is_served { vec![survivor] } else { slot.read_group().to_vec() };
+        slots.push((at, Slot { epoch: layout.version + 1, owners, next: None }));
+    }
     LayoutChange { cluster: input.cluster, members, slots, ..layout.empty_change() }
 }
 
@@ -197,7 +206,7 @@ fn plan_member_changes(layout: &Layout, input: &PlannerInput) -> Vec<(NodeNumber
             && member.left.is_some_and(|left| input.has_been_gone_long_enough_to_forget(left))
             && !layout.slots.iter().any(|slot| slot.owners.contains(number));
         let has_data = member.has_data && !has_handed_off && !is_forgotten;
-        let has_lost_slots = member.has_lost_slots && !has_handed_off;
+        let has_lost_slots = member.has_lost_slots && zone.is_none() && !has_handed_off;
         let zone_now = zone.unwrap_or(&member.zone).clone();
         let left = if zone.is_some() { None } else { member.left.or(input.reported_clock_times().max()) };
         let name = input.names.get(&member.id).unwrap_or(&member.name).clone();
@@ -636,8 +645,66 @@ mod tests {
         assert_eq!(plan_next_layout_change(&layout, &seen), None);
     }
 
+    /// Returns a ring of the nodes 1 to 3 after a recovery from node 4, which was a read replica.
+    fn recovered_from_a_replica(is_isolated: bool) -> (Layout, PlannerInput) {
+        let mut layout = Layout::default();
+        settle(&mut layout, &ids(&[1, 2, 3]));
+        let seen = PlannerInput { cluster: Uuid::max(), leader: Uuid::from_u128(4), is_isolated, ..input(&ids(&[4])) };
+        step(&mut layout, &seen);
+        (layout, seen)
+    }
+
+    fn count_served_slots(layout: &Layout, up: &[u128]) -> usize {
+        let is_up = |node| set(up).contains(&layout.members[&node].id);
+        layout.slots.iter().filter(|slot| slot.tolerated_failures(is_up).is_some()).count()
+    }
+
     #[test]
-    fn after_a_recovery_a_member_may_have_the_last_copy_until_it_has_handed_off() {
+    fn slots_that_the_survivor_lacks_wait_for_a_quorum_of_their_disks() {
+        let (mut layout, mut seen) = recovered_from_a_replica(false);
+        seen.down_nodes = set(&[1, 2, 3]);
+        seen.now += 2 * FORGET_AFTER;
+        assert_eq!(plan_next_layout_change(&layout, &seen), None, "no timeout gives the disks up");
+        let awaited = layout.awaited_disks();
+        assert_eq!((awaited.len(), count_served_slots(&layout, &[4])), (3, 0));
+        for (number, (successor, served)) in awaited.into_iter().zip([(5, 0), (6, FIRST_SLOTS)]) {
+            assert!(layout.try_apply_change(plan_succession(&layout, number, Uuid::from_u128(successor)).unwrap()));
+            assert_eq!(count_served_slots(&layout, &[4, 5, 6]), served);
+        }
+        assert_eq!(layout.awaited_disks().len(), 1);
+    }
+
+    #[test]
+    fn slots_that_the_survivor_lacks_are_served_once_their_disks_are_given_up() {
+        let (mut layout, _) = recovered_from_a_replica(false);
+        for (lost, served) in [(1, 0), (2, 0), (3, FIRST_SLOTS)] {
+            let change = plan_forget_member(&layout, Uuid::from_u128(lost), true).unwrap().unwrap();
+            assert!(layout.try_apply_change(change));
+            assert_eq!(count_served_slots(&layout, &[4]), served);
+        }
+        assert!(layout.awaited_disks().is_empty());
+    }
+
+    #[test]
+    fn an_isolated_copy_serves_all_slots() {
+        let (layout, _) = recovered_from_a_replica(true);
+        assert_eq!(count_served_slots(&layout, &[4]), FIRST_SLOTS);
+        assert!(layout.awaited_disks().is_empty());
+    }
+
+    #[test]
+    fn a_survivor_gets_no_slot_that_it_was_still_copying() {
+        let mut layout = Layout::default();
+        settle(&mut layout, &ids(&[1, 2, 3]));
+        assert!(step(&mut layout, &input(&ids(&[1, 2, 3, 4]))) > 0);
+        let (survivor, leader) = (layout.node_number(Uuid::from_u128(4)), Uuid::from_u128(5));
+        let seen = PlannerInput { cluster: Uuid::max(), leader, survivor, ..input(&ids(&[5])) };
+        assert_eq!(step(&mut layout, &seen), 0);
+        assert_eq!(count_served_slots(&layout, &[5]), 0);
+    }
+
+    #[test]
+    fn after_a_recovery_a_member_may_have_the_last_copy_until_it_has_returned() {
         let with_last_copy = |layout: &Layout| layout.members.values().filter(|member| member.has_lost_slots).count();
         for (nodes, expected) in [(&[1, 2, 3][..], 0), (&[1, 2, 3, 4, 5], 4)] {
             let mut layout = Layout::default();
@@ -647,10 +714,11 @@ mod tests {
             let mut seen = PlannerInput { cluster: Uuid::max(), leader, survivor, ..input(&ids(&[1])) };
             step(&mut layout, &seen);
             assert_eq!(with_last_copy(&layout), expected);
-            let succeeds = layout.node_number(Uuid::from_u128(2));
-            seen.reports.insert(survivor.unwrap(), Report { succeeds, ..Report::default() });
+            let number = layout.node_number(Uuid::from_u128(2)).unwrap();
+            assert!(layout.try_apply_change(plan_succession(&layout, number, Uuid::from_u128(6)).unwrap()));
+            seen.wanted = ids(&[1, 6]);
             step(&mut layout, &seen);
-            assert!(layout.try_apply_change(plan_forget_member(&layout, Uuid::from_u128(3), false).unwrap().unwrap()));
+            assert!(layout.try_apply_change(plan_forget_member(&layout, Uuid::from_u128(3), true).unwrap().unwrap()));
             assert_eq!(with_last_copy(&layout), expected.saturating_sub(1));
         }
     }

@@ -198,7 +198,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} slots of the ring of {{ $labels.job }} have no live majority."
-          description: Requests for their keys fail. Find the missing owners with `muster status ring`, and start them.
+          description: Requests for their keys fail. `muster doctor` names the missing owners, and how to bring them back.
 
       - alert: MusterRegistryUnreachable
         expr: count by (job) (muster_conditions{job="muster", code="registry_unreachable"} > 0) > 0

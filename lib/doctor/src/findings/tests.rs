@@ -352,6 +352,7 @@ fn well_ring() -> Ring {
         name: format!("n{n}"),
         zone: String::new(),
         alive: true,
+        awaited: false,
         slots: 1024,
         target: 1024,
         filling: 0,
@@ -380,6 +381,19 @@ fn the_advice_is_never_to_start_an_owner_that_runs() {
         assert!(text.contains(expected) && text.contains("7 of 1024 slots"), "{text}");
         assert!(!text.contains("Start") && !text.contains("is down"), "{text}");
     }
+}
+
+#[test]
+fn the_advice_for_disks_from_before_a_recovery_is_to_rejoin_them() {
+    let mut ring = Ring { unavailable: 1024, failures_tolerated: 0, ..well_ring() };
+    for (node, number) in ring.nodes.iter_mut().zip(7..) {
+        (node.id, node.alive, node.awaited) = (id(number), false, true);
+    }
+    let mut evidence = well();
+    evidence.nodes[0].ring = Some(ring);
+    let text = format!("{:?}", diagnose(&evidence));
+    assert!(text.contains("are missing since a recovery") && text.contains("muster-node rejoin"), "{text}");
+    assert!(!text.contains("Start") && !text.contains("is down"), "{text}");
 }
 
 #[test]

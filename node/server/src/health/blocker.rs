@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_api::health::BrokenLink;
+use muster_doctor::AWAITED_DISKS_ADVICE;
 use muster_replication::raft::health::MIN_VOTERS;
 use uuid::Uuid;
 
@@ -30,6 +31,9 @@ pub(crate) enum Blocker {
     TooFewVoters(usize),
     /// Some ring slots have lost their quorum. Contains the owners that are down, and the number of slots.
     LostSlots(BTreeSet<Uuid>, usize),
+    /// Some ring slots have had no quorum since a recovery. Contains the former members whose disks they wait for, and the
+    /// number of slots.
+    AwaitedDisks(BTreeSet<Uuid>, usize),
     /// A quorum would depend on these unhealthy nodes. Each string describes the fault, and completes a sentence that
     /// begins with the node's name.
     Unhealthy(BTreeMap<Uuid, String>),
@@ -88,6 +92,11 @@ impl Blocker {
             Self::LostSlots(ids, count) => format!(
                 "{count} slots of the ring have no quorum without the disks of {}; start these nodes again. If the \
                  disks are lost, `muster cluster retire NODE --abandon-data` gives up the writes that only they have",
+                names(ids)
+            ),
+            Self::AwaitedDisks(ids, count) => format!(
+                "{count} slots of the ring are unavailable since a recovery, and wait for the disks of {}. \
+                 {AWAITED_DISKS_ADVICE}",
                 names(ids)
             ),
             Self::Unhealthy(nodes) => {

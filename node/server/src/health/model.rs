@@ -260,6 +260,7 @@ impl ClusterHealth {
                     )))
                 }
                 Blocker::LostSlots(..)
+                | Blocker::AwaitedDisks(..)
                 | Blocker::VotersLeaving(_)
                 | Blocker::TooFewVoters(_)
                 | Blocker::Unhealthy(_)
@@ -268,7 +269,13 @@ impl ClusterHealth {
                 | Blocker::NoMajority(_) => {}
             }
         }
-        blockers.extend(self.lost_slots_blocker(|slot| self.has_too_few_live_owners(slot)));
+        // A slot that only waits for disks from before a recovery may wait for days. Stopping a node that it does not
+        // depend on cannot harm it, and `/kv` needs ready nodes meanwhile.
+        let awaited = self.replicas.layout.awaited_disks();
+        blockers.extend(self.lost_slots_blocker(|slot| {
+            let is_missing = |node: NodeNumber| !self.is_owner_up(node) && !awaited.contains(&node);
+            self.has_too_few_live_owners(slot) && slot.data_holders().into_iter().any(is_missing)
+        }));
         let mut unhealthy = BTreeSet::new();
         for slot in &self.replicas.layout.slots {
             if !self.has_too_few_live_owners(slot) && self.spare_owner_count(slot, None).is_none() {
@@ -373,7 +380,13 @@ impl ClusterHealth {
             return None;
         }
         let holders = self.resolve_node_ids(lost.iter().flat_map(|slot| slot.data_holders()));
-        Some(Blocker::LostSlots(self.replicas.down_nodes_among(&holders), lost.len()))
+        let down = self.replicas.down_nodes_among(&holders);
+        let awaited = self.resolve_node_ids(self.replicas.layout.awaited_disks().into_iter());
+        Some(if down.is_subset(&awaited) {
+            Blocker::AwaitedDisks(down, lost.len())
+        } else {
+            Blocker::LostSlots(down, lost.len())
+        })
     }
 
     /// Returns a blocker that names the broken links within each of these groups, between nodes that are up.

@@ -120,6 +120,23 @@ fn any_node_may_stop_once_live_nodes_have_all_roles() {
 }
 
 #[test]
+fn disks_from_before_a_recovery_keep_no_new_node_unready() {
+    // The slot belongs to 4, 5 and 6, of which only 4 has returned.
+    let recovered = |up: &[u32]| {
+        let mut health = cluster(up, ALL, &[4, 5, 6]);
+        for member in Arc::make_mut(&mut health.replicas.layout).members.range_mut(NodeNumber(5)..) {
+            (member.1.left, member.1.has_lost_slots) = (Some(1), true);
+        }
+        health
+    };
+    let health = recovered(&[1, 2, 3, 4]);
+    assert_eq!(health.new_node_readiness_blockers(id(3)), []);
+    assert_eq!(health.fault_tolerance_blockers(), [Blocker::AwaitedDisks(ids(&[5, 6]), 1)]);
+    assert_eq!((health.may_stop(), health.unavailable_slot_count()), (vec![1, 2, 3], 1));
+    assert_eq!(recovered(ALL).new_node_readiness_blockers(id(3)), [Blocker::LostSlots(ids(&[4, 5, 6]), 1)]);
+}
+
+#[test]
 fn an_unhealthy_node_is_no_spare_and_is_the_only_one_that_may_stop() {
     for fault in FAULTS {
         for (voters, owners) in [(ALL, &[][..]), (FIVE, ALL)] {

@@ -107,6 +107,37 @@ fn the_horizon_reveals_old_ring_files_that_the_guard_misses() {
     assert_eq!(BrokenRule::TrustsOldRingFiles.run_with_defect(|| values_after_return(Return::OnlyRingFiles)), [""; 0]);
 }
 
+/// The counterexamples of `TAKES_ALL_SLOTS` and `SERVES_FIRST_DISK` in `recovery.pml`.
+#[test]
+fn after_a_recovery_no_key_is_absent_while_a_disk_that_has_it_may_return() {
+    let cluster = &mut start_with(5, 5, "10m");
+    perform_all(cluster, 0, 0..24, &put("value"));
+    // n1 is the first to return, and has missed these writes.
+    cluster.stop(1, false);
+    perform_all(cluster, 0, 24..48, &put("value"));
+    run_for(cluster, 1_000);
+    let old = layout(cluster).cluster;
+    [0, 2, 3, 4].into_iter().for_each(|node| cluster.stop(node, false));
+    cluster.recover(0, old).unwrap();
+    let mut served = Vec::new();
+    for node in 0..5 {
+        if node > 0 {
+            cluster.rejoin(node).unwrap();
+        }
+        cluster.start(node);
+        run_for(cluster, 30_000);
+        let found = (0..48).filter(|key| match begin(cluster, 0, &key.to_string(), None).wait(cluster) {
+            RingResponse::Found(record) => {
+                assert_eq!(values(&record), ["value"], "key {key} after the start of n{node}");
+                true
+            }
+            _ => false,
+        });
+        served.push(found.count());
+    }
+    assert!(served.is_sorted() && served[0] > 0 && served[1] < 48 && served[3] == 48, "{served:?}");
+}
+
 /// n1 to n4 hold the keys that n0 lacks. Only n4 comes back from a copy, which was made before a delete was purged.
 #[test]
 fn after_a_recovery_current_files_are_handed_off_and_old_ones_are_reported() {

@@ -178,7 +178,7 @@ async fn leave(client: &Client, member: &Member, format: Format) -> Result<(), F
 /// Says that a node that is down was removed, and whether its disk is still needed.
 async fn report_removal(client: &Client, name: &str, id: Uuid, format: Format) -> Result<(), Failure> {
     let ring = client.ring().layout().await.ok();
-    // After a recovery, a former member has no slots, but may have the last copy of some ring keys.
+    // After a recovery, even a former member without slots may have the last copy of some ring keys.
     let next = if ring.is_none_or(|ring| ring.nodes.iter().any(|node| node.id == id)) {
         "was removed from the cluster. Keep its disk until `muster status ring` shows that its slots have moved. If \
          you have used `muster-node recover`, that disk may have the last copy of ring data, so first run \

@@ -159,8 +159,11 @@ pub(super) async fn build_ring_overview(app: &AppState) -> Result<Ring, RingErro
     let health = app.reporter.cluster_health();
     zones.retain(|zone| !zone.is_empty() && !health.has_ring_quorum_without_zone(zone));
     let target = layout.compute_target_owners();
+    let awaited = layout.awaited_disks();
     let will_move = |(slot, target): &(&muster_ring_core::Slot, &Vec<NodeNumber>)| {
-        slot.next.is_none() && target.iter().any(|node| !slot.owners.contains(node))
+        slot.next.is_none()
+            && target.iter().any(|node| !slot.owners.contains(node))
+            && slot.has_live_quorum_for_move(|node| !awaited.contains(&node))
     };
     let owned = count_slots_per_node(layout.slots.iter().flat_map(|slot| slot.owners.iter().copied()));
     let copying = count_slots_per_node(layout.slots.iter().flat_map(|slot| slot.receiving_nodes()));
@@ -172,6 +175,7 @@ pub(super) async fn build_ring_overview(app: &AppState) -> Result<Ring, RingErro
         name: member.name.clone(),
         zone: member.zone.clone(),
         alive: health.is_up(member.id),
+        awaited: awaited.contains(number),
         slots: of(&owned, number),
         target: of(&wanted, number),
         filling: of(&copying, number),

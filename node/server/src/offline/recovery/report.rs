@@ -147,15 +147,17 @@ pub(super) fn describe_known_losses(identity: &Identity, cluster_id: Uuid) -> Ve
 
 /// Says which part of the ring the disk lacks, or returns `None` if there is no ring. `layout` is `None` if it is unreadable.
 pub(super) fn describe_ring_loss(dir: &Path, layout: Option<&Layout>) -> Option<String> {
-    const RETURN: &str = "return only with the disks of other nodes, and are PERMANENTLY LOST without them.";
+    const RETURN: &str = "return only with the disks of other nodes, or from a backup or an archive.";
+    const WAIT: &str = "are unavailable until the disks of other nodes rejoin. If you give those disks up, the keys are \
+        PERMANENTLY LOST, unless a backup or an archive has them.";
     let Some(layout) = layout else { return Some(format!("Ring keys (/d) that this disk lacks {RETURN}")) };
     let files = RingMember::read(&dir.join(RING)).ok().flatten().filter(|files| files.is_usable_in(layout));
-    let is_held = |slot: &&Slot| files.is_some_and(|files| slot.read_group().contains(&files.number));
+    let is_held = |slot: &&Slot| files.is_some_and(|files| slot.has_copy_on(files.number));
     match (layout.slots.iter().filter(is_held).count(), layout.slots.len()) {
         (_, 0) => None,
-        (0, _) => Some(format!("THIS DISK HAS NO PART OF THE RING (/d). All its keys {RETURN}")),
+        (0, _) => Some(format!("THIS DISK HAS NO PART OF THE RING (/d). All its keys {WAIT}")),
         (held, all) if held < all => {
-            Some(format!("THIS DISK HAS ONLY {held} OF THE {all} SLOTS OF THE RING (/d). The other keys {RETURN}"))
+            Some(format!("THIS DISK HAS ONLY {held} OF THE {all} SLOTS OF THE RING (/d). The other keys {WAIT}"))
         }
         _ => Some(format!("This disk has all slots of the ring (/d), but ring writes that it has missed {RETURN}")),
     }

@@ -39,7 +39,7 @@ use super::shared::replica::Replica;
 use super::shared::silence::SilenceDetector;
 use super::shared::throttle::Throttle;
 use super::wire::{KeyState, RING_STREAM, RingCall, RingError, RingRequest, RingResponse};
-use crate::members::context::NodeContext;
+use crate::members::context::{Mode, NodeContext};
 use crate::service::kv::Keyspace;
 
 /// The timeout for fetching another node's repair status, which it serves from memory.
@@ -124,6 +124,7 @@ impl Ring {
             mover.clone(),
             repairer.clone(),
             replication.health.clone(),
+            context.mode == Mode::Isolated,
         ));
         let tokens = Arc::new(TokenCache::new(shared.clone()));
         let coordinator = Coordinator::new(
@@ -234,7 +235,12 @@ impl Ring {
         let is_alive = |node| self.node_id_if_alive(&layout, node).is_some();
         match layout.slots.iter().filter(|slot| slot.tolerated_failures(is_alive).is_none()).count() {
             lost @ 1.. if !allow_stale => {
-                Err(RingError::TooFew(format!("{lost} of {} slots have too few live owners", layout.slots.len())))
+                let why = if layout.awaited_disks().is_empty() {
+                    "have too few live owners"
+                } else {
+                    "are unavailable since a recovery"
+                };
+                Err(RingError::TooFew(format!("{lost} of {} slots {why}", layout.slots.len())))
             }
             _ => Ok(RingScan::new(self.shared.clone(), allow_stale)),
         }
@@ -294,7 +300,7 @@ impl Ring {
                 self.repairer.handle_compare_request(version, node, digest).await
             }
             RingCall::Versions { range, digest } => self.repairer.handle_versions_request(range, digest).await,
-            RingCall::StoredMember => self.shared.replica.read_stored_member().map(RingResponse::StoredMember),
+            RingCall::StoredMember => self.shared.replica.handle_stored_member_request(),
             RingCall::Token => self.shared.replica.handle_token_request().await,
             RingCall::Keys(query) => list::handle_keys_request(&self.shared, query).await,
             RingCall::Report { settled } => self.planner.build_progress_report(settled).await.map(RingResponse::Report),

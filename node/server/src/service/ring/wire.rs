@@ -6,7 +6,7 @@ use bytes::Bytes;
 use muster_replication::peers::rpc::{Request, RpcClient};
 use muster_ring_core::plan::Report;
 use muster_ring_core::quorum::Consistency;
-use muster_ring_core::{Attempt, CausalContext, DedupStatus, DedupToken, Metadata, NodeNumber, Record};
+use muster_ring_core::{Attempt, CausalContext, DedupStatus, DedupToken, Horizon, Metadata, NodeNumber, Record};
 use muster_store::model::ReadError;
 use muster_store::ring::HashBounds;
 use serde::{Deserialize, Serialize};
@@ -61,7 +61,7 @@ pub(crate) enum RingCall {
     /// Asks an owner for the records with these hashes, after a key. The request uses hashes because slot numbers
     /// change when the slots are split.
     Scan { epoch: u64, hashes: HashBounds, after: Option<Bytes> },
-    /// Asks a rebuilt node which member its ring files belong to.
+    /// Asks a node that has a new id which member its ring files belong to.
     StoredMember,
     /// Asks an owner for a [`DedupToken`].
     Token,
@@ -174,8 +174,9 @@ pub(crate) enum RingResponse {
     },
     /// The owner has the same copy as the caller.
     Same,
-    /// The id of the ring and the number of the member, or `None` if the node has no complete ring files.
-    StoredMember(Option<(Uuid, NodeNumber)>),
+    /// The id of the ring and the number of the member, or `None` if the node has no complete ring files. The second
+    /// field is the horizon of those files.
+    StoredMember(Option<(Uuid, NodeNumber)>, #[serde(deserialize_with = "crate::appended::or_default")] Horizon),
     Token(DedupToken),
 }
 

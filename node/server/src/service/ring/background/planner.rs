@@ -14,9 +14,10 @@ use muster_replication::raft::HealthMonitor;
 use muster_replication::raft::health::NodeReport;
 use muster_ring_core::layout::LayoutChange;
 use muster_ring_core::plan::{self, PlannerInput, Report, WantedMembers};
-use muster_ring_core::{Layout, Member, NodeNumber};
+use muster_ring_core::{Horizon, Layout, Member, NodeNumber};
 use muster_store::error::StateError;
 use muster_store::model::{Author, records, settings};
+use muster_store::ring::RingMember;
 use muster_store::storage::Storage;
 use muster_store::threads::run_blocking_in_place;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -66,6 +67,7 @@ pub(crate) struct Planner {
     mover: Arc<Mover>,
     repairer: Arc<Repairer>,
     health: Arc<HealthMonitor>,
+    is_isolated: bool,
 }
 
 impl Planner {
@@ -76,8 +78,9 @@ impl Planner {
         mover: Arc<Mover>,
         repairer: Arc<Repairer>,
         health: Arc<HealthMonitor>,
+        is_isolated: bool,
     ) -> Self {
-        Self { shared, keyspace, storage, mover, repairer, health }
+        Self { shared, keyspace, storage, mover, repairer, health, is_isolated }
     }
 
     /// Creates the ring if it does not exist yet. Creating the ring needs a Raft leader. Once the ring exists, reads
@@ -180,6 +183,10 @@ impl Planner {
                 self.propose_change(change).await;
                 continue;
             }
+            if let Some(change) = self.plan_return_after_recovery(&now, &mut wanted).await {
+                self.propose_change(change).await;
+                continue;
+            }
 
             // Collecting progress reports takes a call to every member, so do it only occasionally while nothing
             // changes.
@@ -275,9 +282,9 @@ impl Planner {
             let is_successor = |id: &Uuid| layout.member(*id).is_none() && view.name(*id) == name;
             for id in Vec::from_iter(wanted.keys().copied().filter(is_successor)) {
                 let Some(change) = plan::plan_succession(layout, number, id) else { continue };
-                match self.has_files_of(id, (layout.ring, number)).await {
-                    Some(true) => return Some(change),
-                    Some(false) => {}
+                match self.fetch_stored_member(id).await {
+                    Some((member, _)) if member == Some((layout.ring, number)) => return Some(change),
+                    Some(_) => {}
                     None => drop(wanted.remove(&id)),
                 }
             }
@@ -285,15 +292,39 @@ impl Planner {
         None
     }
 
-    /// Asks node `id` whether it has the ring files of a member. Returns `None` if the node does not respond.
-    async fn has_files_of(&self, id: Uuid, member: (Uuid, NodeNumber)) -> Option<bool> {
-        if id == self.shared.me {
-            return Some(self.shared.replica.read_stored_member().ok()? == Some(member));
+    /// Returns the change that lets a new node continue as the member whose files it has, if slots have waited for those
+    /// files since a recovery. Removes the new nodes that do not respond from `wanted`, because a node that has joined
+    /// under a new number can no longer take its old one.
+    async fn plan_return_after_recovery(&self, layout: &Layout, wanted: &mut WantedMembers) -> Option<LayoutChange> {
+        if layout.awaited_disks().is_empty() {
+            return None;
         }
-        match self.shared.calls.call(id, RingCall::StoredMember, CALL_TIMEOUT).await {
-            Ok(RingResponse::StoredMember(stored)) => Some(stored == Some(member)),
-            _ => None,
+        for id in Vec::from_iter(wanted.keys().copied().filter(|id| layout.member(*id).is_none())) {
+            match self.fetch_stored_member(id).await {
+                Some((Some((ring, number)), horizon)) => {
+                    // Files that are too old must not count toward a quorum. The node quarantines them when it joins.
+                    let files = RingMember { ring, horizon, ..RingMember::new(layout, number) };
+                    if files.is_usable_in(layout) && layout.is_disk_awaited(number) {
+                        return plan::plan_succession(layout, number, id);
+                    }
+                }
+                Some((None, _)) => {}
+                None => drop(wanted.remove(&id)),
+            }
         }
+        None
+    }
+
+    /// Asks node `id` for the ring and the member that its files belong to, and for their horizon. Returns `None` if the
+    /// node does not respond.
+    async fn fetch_stored_member(&self, id: Uuid) -> Option<(Option<(Uuid, NodeNumber)>, Horizon)> {
+        let response = if id == self.shared.me {
+            self.shared.replica.handle_stored_member_request().ok()?
+        } else {
+            self.shared.calls.call(id, RingCall::StoredMember, CALL_TIMEOUT).await.ok()?
+        };
+        let RingResponse::StoredMember(member, horizon) = response else { return None };
+        Some((member, horizon))
     }
 
     /// Records when each member and replica stopped responding to this leader. A new leader restarts these timers,
@@ -457,6 +488,7 @@ impl Planner {
         PlannerInput {
             cluster: self.shared.view.cluster_id().unwrap_or_default(),
             leader: self.shared.me,
+            is_isolated: self.is_isolated,
             copies: REPLICATION_FACTOR,
             names: wanted.keys().map(|id| (*id, self.shared.view.name(*id))).collect(),
             wanted,

@@ -167,6 +167,11 @@ impl Coordinator {
             let slot = layout.slot_for_hash(layout.hash_key(&request.key));
             let readers = slot.map_or(&[][..], Slot::read_group);
             let quorum = request.consistency.required_responses(readers.len());
+            if readers.iter().filter(|node| !layout.is_disk_awaited(**node)).count() < quorum {
+                let why = "this key is unavailable since a recovery, until the disks that had it rejoin or are given up; \
+                           see `muster doctor`";
+                return Err(retries.effect.to_client_error(RingError::TooFew(why.to_owned())));
+            }
             // Without a majority, both attempts of a write could get enough votes.
             let is_safe_to_repeat = request.change.is_none() || 2 * quorum > readers.len();
             let has_one_attempt = needs_tokens && !is_safe_to_repeat;

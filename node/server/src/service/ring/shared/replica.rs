@@ -239,12 +239,13 @@ impl Replica {
         stored.filter(|member| member.is_usable_in(layout)).map(|member| member.number)
     }
 
-    /// Returns the ring and the member that this node's ring files belong to, unless files are missing or corrupt.
-    pub(crate) fn read_stored_member(&self) -> Result<Option<(Uuid, NodeNumber)>, StateError> {
+    /// Reports the member that this node's ring files belong to, unless files are missing or corrupt.
+    pub(crate) fn handle_stored_member_request(&self) -> Result<RingResponse, StateError> {
         let exist = self.storage.check_ring_files_exist().map_err(StateError::Open);
         match exist.and_then(|()| self.storage.read_ring_member()) {
-            Ok(member) => Ok(member.map(|member| (member.ring, member.number))),
-            Err(error) if error.is_corruption() => Ok(None),
+            Ok(Some(member)) => Ok(RingResponse::StoredMember(Some((member.ring, member.number)), member.horizon)),
+            Ok(None) => Ok(RingResponse::StoredMember(None, Horizon::default())),
+            Err(error) if error.is_corruption() => Ok(RingResponse::StoredMember(None, Horizon::default())),
             Err(error) => Err(error),
         }
     }
