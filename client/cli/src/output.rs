@@ -93,6 +93,11 @@ pub(crate) fn print_to_stderr(text: &str) {
     let _: Result<_, _> = writeln!(io::stderr(), "{}", escape_message(text));
 }
 
+/// Asks for a password on the terminal.
+pub(crate) fn prompt_password(prompt: &str) -> io::Result<String> {
+    rpassword::prompt_password(escape_control_chars(prompt))
+}
+
 /// Prints a value as one line of JSON.
 pub(crate) fn print_json(value: &impl Serialize) -> io::Result<()> {
     print_unescaped(&serde_json::to_string(value)?)

@@ -158,7 +158,7 @@ pub(crate) fn parse_login(user: &str, variable: &str) -> Result<Login, Error> {
 
 fn complete_login(user: &str, password: Option<String>, variable: &str) -> Result<Login, Error> {
     let (name, given) = user.split_once(':').map_or((user, password), |(name, given)| (name, Some(given.to_owned())));
-    let Some(password) = given.or_else(|| rpassword::prompt_password(format!("Password of {name}: ")).ok()) else {
+    let Some(password) = given.or_else(|| crate::output::prompt_password(&format!("Password of {name}: ")).ok()) else {
         let message = format!("the password of {name} is missing; write {name}:PASSWORD, or set {variable}");
         return Err(Error::Invalid(message));
     };

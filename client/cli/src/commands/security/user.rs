@@ -284,8 +284,8 @@ fn read_new_password(name: &str) -> Result<String, Failure> {
             Failure::new(Status::Usage, format!("expected the new password on standard input, but {error}"))
         });
     }
-    let password = rpassword::prompt_password(format!("New password of {name}: "))?;
-    if rpassword::prompt_password("Again: ")? == password {
+    let password = output::prompt_password(&format!("New password of {name}: "))?;
+    if output::prompt_password("Again: ")? == password {
         Ok(password)
     } else {
         Err(Failure::new(Status::Failed, "the passwords differ; nothing was changed"))
