@@ -151,8 +151,12 @@ fn add_checked_filters(environment: &mut Environment<'static>) {
 
 /// Fails if `value` is missing, or is a list or a map with a missing value in it.
 fn check_defined(state: &mut State<'_, '_>, value: &Value) -> Result<(), Error> {
-    // Printing the value gives the library's error, which names the key.
-    visit_parts(value, 0, &mut |part| if part.is_undefined() { state.format(part.clone()).map(drop) } else { Ok(()) })
+    visit_parts(value, 0, &mut |part| match part.kind() {
+        // Printing the value gives the library's error, which names the key.
+        ValueKind::Undefined => state.format(part.clone()).map(drop),
+        ValueKind::Invalid => Err(invalid(part.to_string())),
+        _ => Ok(()),
+    })
 }
 
 /// Calls `visit` for `value` and all values in it. Fails if they nest too deeply.
