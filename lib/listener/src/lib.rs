@@ -335,6 +335,11 @@ fn build_app(
                     response.response_mut().head_mut().set_connection_type(ConnectionType::Close);
                 }
             }
+            // No route takes an offer to upgrade, such as the `h2c` of Java's client. actix then closes the connection
+            // whatever the response says, so tell the client not to reuse it (RFC 9112, section 9.6).
+            if response.request().head().connection_type() == ConnectionType::Upgrade {
+                response.response_mut().head_mut().set_connection_type(ConnectionType::Close);
+            }
             response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
             if let Some(add_headers) = &site.add_headers {
                 add_headers(response.headers_mut());

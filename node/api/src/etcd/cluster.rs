@@ -165,7 +165,8 @@ pub(super) async fn hash_keys(call: &Call, request: HashRequest) -> Result<HashR
             hasher.update(&postcard::to_stdvec(&(row.key, KeyRecord::from(row.read()?))).map_err(unencodable)?);
             Ok(Continue(()))
         })?;
-        Ok(hasher.finalize())
+        // The checksum of no keys is 0, which JSON would leave out.
+        Ok(hasher.finalize().max(1))
     };
     let reading = call.read_from_snapshot(revision, Freshness::default(), hash).await?;
     call.app.gate.check_privilege(&call.caller, PrivilegeLevel::Root)?;

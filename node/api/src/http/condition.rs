@@ -77,15 +77,15 @@ impl ReadPreconditions {
         }
     }
 
-    /// Compares the conditions with a key's modify revision, in the order of RFC 9110, section 13.2.2.
+    /// Compares the conditions with a key's modify revision, in the order of RFC 9110, section 13.2.2. The conditions do
+    /// not apply to an absent key, whose read fails anyway (section 13.2.1).
     pub(super) fn evaluate(&self, current: Option<u64>) -> PreconditionResult {
-        let listed = |tags: &Tags| match (tags, current) {
-            (_, None) => false,
-            (Tags::Any, Some(_)) => true,
-            (Tags::Revisions(revisions), Some(current)) => revisions.contains(&current),
+        let Some(current) = current else { return PreconditionResult::Passed };
+        let listed = |tags: &Tags| match tags {
+            Tags::Any => true,
+            Tags::Revisions(revisions) => revisions.contains(&current),
         };
-        let allows_absent = |tags: &Tags| matches!(tags, Tags::Revisions(revisions) if revisions.contains(&0));
-        if self.if_match.as_ref().is_some_and(|tags| !(listed(tags) || (current.is_none() && allows_absent(tags)))) {
+        if self.if_match.as_ref().is_some_and(|tags| !listed(tags)) {
             return PreconditionResult::Failed;
         }
         if self.if_none_match.as_ref().is_some_and(listed) {
@@ -206,6 +206,7 @@ mod tests {
         assert_eq!(check(IF_NONE_MATCH, "*", None), PreconditionResult::Passed);
         assert_eq!(check(IF_MATCH, "\"5\"", Some(5)), PreconditionResult::Passed);
         assert_eq!(check(IF_MATCH, "W/\"5\"", Some(5)), PreconditionResult::Passed);
-        assert_eq!(check(IF_MATCH, "*", None), PreconditionResult::Failed);
+        assert_eq!(check(IF_MATCH, "\"4\"", Some(5)), PreconditionResult::Failed);
+        assert_eq!(check(IF_MATCH, "*", None), PreconditionResult::Passed);
     }
 }
