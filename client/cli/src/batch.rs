@@ -2,10 +2,7 @@
 //!
 //! A rejected transaction is split in half and retried, until only the keys that cannot be written remain.
 
-use std::num::NonZeroU64;
-
 use muster_client::api::kv::Value;
-use muster_client::api::lease::LeaseId;
 use muster_client::api::txn::{Condition, Operation, Put, Relation, TxnResponse};
 use muster_client::api::{ErrorCode, Key, Outcome};
 use muster_client::{Client, Error};
@@ -32,9 +29,6 @@ pub(crate) enum SkipReason {
     LeaseEnded,
     /// The key's lease has other keys that the user may not write.
     LeaseForbidden,
-    /// The key was written with a TTL. The node implements a TTL with an internal lease, to which a later write cannot
-    /// attach the key again.
-    Ttl,
     /// The key may belong to a lock.
     Lock,
 }
@@ -45,7 +39,6 @@ impl SkipReason {
             Self::ConditionFailed => "it was modified after the preview",
             Self::LeaseEnded => "its lease has ended",
             Self::LeaseForbidden => "its lease has keys that you may not write",
-            Self::Ttl => "its old value had a TTL, which cannot be restored",
             Self::Lock => "it looks like a lock key (its name ends with its lease id)",
         }
     }
@@ -86,10 +79,7 @@ impl Batch {
                     parts.extend([back, front]);
                 }
                 Ok(false) => skipped.push((first.key.clone(), SkipReason::ConditionFailed)),
-                Err(Error::Refused { code: Conflict, .. }) if first.has_lease() => {
-                    skipped.push((first.key.clone(), SkipReason::Ttl));
-                }
-                Err(Error::Refused { code: NotFound, .. }) if first.has_lease() => {
+                Err(Error::Refused { code: Conflict | NotFound, .. }) if first.has_lease() => {
                     skipped.push((first.key.clone(), SkipReason::LeaseEnded));
                 }
                 Err(Error::Refused { code: Forbidden, .. }) if first.has_lease() => {
@@ -142,24 +132,6 @@ pub(crate) async fn rehearse_transaction(client: &Client, mut writes: Vec<KeyWri
 /// Fails if the user may not run `operation`. It changes no key, because without conditions the `else` branch never runs.
 pub(crate) async fn rehearse_operation(client: &Client, operation: Operation) -> Result<(), Error> {
     client.txn().otherwise(operation).await.map(drop)
-}
-
-/// Returns whether `lease`, whose only key is `key`, stands for that key's TTL, so that no write may name it. It changes no key.
-///
-/// No read tells that. But a node checks all puts of a transaction in order before it applies any, so this sends such a put,
-/// followed by one with a lease that does not exist, and sees which of them is refused.
-pub(crate) async fn is_ttl_of_key(client: &Client, lease: LeaseId, key: &Key) -> Result<bool, Error> {
-    let put = |key: Key, lease| Operation::Put(Put { lease: Some(lease), ..Put::new(key, "") });
-    let missing = LeaseId(NonZeroU64::MIN | (rand::random::<u64>() >> 1));
-    let neighbor = Key::from([key.as_bytes(), b"\0"].concat());
-    match client.txn().then(put(key.clone(), lease)).then(put(neighbor, missing)).await {
-        Err(Error::Refused { code: ErrorCode::Conflict, .. }) => Ok(true),
-        // The user may lack the permission for the neighbor, or its name may be too long. Only the real write tells then.
-        Err(Error::Refused { code: ErrorCode::NotFound | ErrorCode::Forbidden | ErrorCode::BadRequest, .. }) => {
-            Ok(false)
-        }
-        other => other.map(|_| false),
-    }
 }
 
 /// Says that a failure comes from a rehearsal.

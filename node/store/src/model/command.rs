@@ -47,6 +47,23 @@ pub struct Origin {
     pub mark: Option<RetryId>,
 }
 
+impl Origin {
+    /// Returns the origin for a write that the node sends again, because it can remedy the `reason` for a rejection.
+    ///
+    /// Replicas remember the rejection under the client's retry id, so the second attempt needs another one. That id is
+    /// derived from the first. If the client retries, the node then repeats both attempts, and neither is applied again.
+    pub fn for_second_attempt(self, reason: &str) -> Self {
+        let first = match self.mark {
+            Some(RetryId::Key(Idempotency { key, digest })) => Some((key, digest)),
+            Some(RetryId::Session { id, digest }) => Some((format!("\u{3}{:x}-{}", id.session, id.number), digest)),
+            Some(RetryId::NodeSession(_)) | None => None,
+        };
+        // A client's own idempotency key cannot contain a control character.
+        let derive = |(key, digest)| RetryId::Key(Idempotency { key: format!("\u{3}{reason}\u{3}{key}"), digest });
+        Self { author: self.author, mark: first.map(derive) }
+    }
+}
+
 /// An id that all retries of a write share, so that replicas apply the write only once. New variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RetryId {

@@ -518,10 +518,7 @@ async fn find_unusable_leases(
     leases: BTreeSet<LeaseId>,
 ) -> Result<BTreeMap<LeaseId, SkipReason>, Error> {
     let if_unusable = async |lease| match client.lease_info(lease, None).await {
-        Ok(Some(info)) => match &info.keys[..] {
-            [key] => Ok(batch::is_ttl_of_key(client, lease, key).await?.then_some((lease, SkipReason::Ttl))),
-            _ => Ok(None),
-        },
+        Ok(Some(_)) => Ok(None),
         Ok(None) => Ok(Some((lease, SkipReason::LeaseEnded))),
         Err(Error::Refused { code: ErrorCode::Forbidden, .. }) => Ok(Some((lease, SkipReason::LeaseForbidden))),
         Err(error) => Err(error),

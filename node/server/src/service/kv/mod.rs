@@ -2,6 +2,7 @@
 //! have in common: checks of this node's state, and retries while there is no leader.
 
 mod arrivals;
+mod key_ttl;
 mod leases;
 mod reads;
 mod retention;

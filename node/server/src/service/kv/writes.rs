@@ -230,7 +230,7 @@ impl Keyspace {
             return Err(WriteError::DiskFull(self.view.disk_full_message()));
         }
         self.view.wait_until_assembled(deadline).await.map_err(WriteError::NotReady)?;
-        match self.propose_with_retries(Command::Kv(operation), origin, deadline).await? {
+        match self.propose_operation(operation, origin, deadline).await? {
             Outcome::ConditionFailed { current } => Err(WriteError::ConditionFailed { current }),
             Outcome::UnknownSession => Err(WriteError::UnknownSession),
             Outcome::IdempotencyMismatch => Err(WriteError::IdempotencyMismatch),
@@ -243,7 +243,7 @@ impl Keyspace {
     ///
     /// A write without a session or an idempotency key gets a sequence number in this node's own session. This node can
     /// then resend the write after a leader change, so even a plain HTTP client gets a definite result.
-    async fn propose_with_retries(
+    pub(super) async fn propose_with_retries(
         &self,
         command: Command,
         mut origin: Origin,
