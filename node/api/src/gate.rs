@@ -9,6 +9,7 @@
 //! - A stream, a long poll or a wait for a lock ends when its token from `/login` expires.
 //! - A write to the log carries its [`Author`], and the replicas check it again when they
 //!   [apply](muster_store::model::auth::access) it.
+//! - A denial that clients would take as final is first [confirmed with the leader](super::denials).
 //! - A node that was down or partitioned may have outdated users, so it [contacts the
 //!   leader](Keyspace::wait_for_current_auth_data) before it checks a write.
 
@@ -24,7 +25,7 @@ use muster_common::fair::{self, ClientId};
 use muster_listener::{Peer, RemoteAddr, Tls};
 use muster_server::service::kv::Keyspace;
 use muster_store::model::auth::access::RequiredPermissions;
-use muster_store::model::auth::users::{Permission, UserChange, UserError, Users};
+use muster_store::model::auth::users::{Permission, Secrets, UserChange, UserError, Users};
 use muster_store::model::kv::keys::{KeySet, Span};
 use muster_store::model::quota::Owner;
 use muster_store::model::{
@@ -41,7 +42,7 @@ use super::login::{self, Authenticator, Login};
 use super::throttle::PasswordThrottle;
 
 /// How long a login waits for this node to apply the latest changes to users and roles. After this timeout, the login
-/// is checked against this node's possibly outdated copy of them.
+/// is checked against this node's possibly outdated copy of them, so that clients can log in without a leader.
 const USERS_SYNC_TIMEOUT: Duration = Duration::from_millis(250);
 /// How often a waiting call compares its token with the wall clock, which may jump. Events are checked one by one.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -168,6 +169,11 @@ impl AuthGate {
         self.users.borrow().clone()
     }
 
+    /// The number of changes to users and roles that this node has applied.
+    pub(super) fn user_change_count(&self) -> u64 {
+        self.users.borrow().changes
+    }
+
     /// Whether authentication is enabled.
     pub(super) fn is_auth_enabled(&self) -> bool {
         self.users.borrow().enabled
@@ -288,15 +294,24 @@ impl AuthGate {
         // A cached password needs no hashing and therefore no login permit, so any number of clients can log in with it
         // concurrently.
         let is_known = self.authenticator.lookup_cached_password(name, password, &self.users()).is_some();
+        // A guess counts against its address even if it shares its hash with other clients.
         if !is_known {
             self.throttle.record_attempt(client, name, password, self.users().users.contains_key(name));
         }
-        let _permit = if is_known { None } else { Some(self.authenticator.acquire_login_permit(client)?) };
+        let begin = || self.authenticator.begin_login(client, name, password);
+        let pending = if is_known { None } else { Some(begin()?) };
         self.wait_briefly_for_user_changes().await;
         if !self.is_auth_enabled() {
             return Ok(None);
         }
-        let login = self.authenticator.check_password(client, name, password, &self.users()).await?;
+        let users = self.users();
+        let login = match self.authenticator.lookup_cached_password(name, password, &users) {
+            Some(login) => Some(login),
+            None => {
+                let pending = pending.map_or_else(begin, Ok)?;
+                self.authenticator.check_password(pending, client, name, password, &users).await?
+            }
+        };
         match login {
             Some(_) => self.throttle.remove_attempt(client, name, password),
             None => self.record_failed_login(client, Some(name)),
@@ -524,8 +539,31 @@ impl AuthGate {
         if changes.contains(&UserChange::Enable(false)) && self.tls.as_ref().is_some_and(Tls::is_secret_enforced) {
             return Err(WriteError::Rejected(Rejection::Users(UserError::RequiredBySecret)));
         }
+        if changes == [UserChange::Enable(false)] {
+            return caller.audit(Action::ChangeUsers(&changes), self.disable_auth(&caller.author, timeout)).await;
+        }
         let changed = self.keyspace.change_users(changes.clone(), &caller.author, timeout);
         caller.audit(Action::ChangeUsers(&changes), changed).await
+    }
+
+    /// Disables authentication and logs out all users in the same log entry, so that no token works again when
+    /// authentication is enabled. The node chooses the new signing keys, because replicas must not use randomness.
+    async fn disable_auth(&self, author: &Author, timeout: Duration) -> Result<(), WriteError> {
+        let deadline = Instant::now() + timeout;
+        loop {
+            self.keyspace.ensure_linearizable(deadline).await?;
+            let users = self.users();
+            let mut changes = vec![UserChange::Enable(false)];
+            if users.enabled {
+                changes.extend(users.users.keys().map(|name| UserChange::LogOut(name.clone(), Secrets::new(None))));
+            }
+            let left = deadline.saturating_duration_since(Instant::now());
+            match self.keyspace.change_users(changes, author, left).await {
+                // A user was deleted meanwhile.
+                Err(WriteError::Rejected(Rejection::Users(UserError::NoUser))) => {}
+                result => return result,
+            }
+        }
     }
 }
 

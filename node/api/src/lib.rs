@@ -17,6 +17,7 @@ mod activity;
 mod admission;
 mod audit;
 mod complexity;
+mod denials;
 mod etcd;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;

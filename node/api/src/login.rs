@@ -36,8 +36,11 @@ use super::gate::Denial;
 const COST: u32 = 10;
 /// The maximum password length in bytes, because bcrypt ignores everything after that.
 const MAX_PASSWORD: usize = 72;
-/// How many logins may wait for verification. Further logins are rejected.
+/// How many different credentials may wait for verification. Further logins are rejected.
 const MAX_WAITING: usize = 256;
+/// How many more logins may wait for the verification of the same password. This leaves half of the requests in flight
+/// to other clients.
+const MAX_SHARING: usize = 2_048;
 const CACHE_TTL: Duration = Duration::from_secs(300);
 /// The capacity of the login cache. Evicted credentials are verified again.
 const CACHE_CAPACITY: usize = 1 << 14;
@@ -61,10 +64,47 @@ struct Token {
     signed_by: Option<(SecretFile, EntryName)>,
 }
 
+/// The parts of a token whose signature has not been checked.
+struct UnverifiedToken {
+    claim: Vec<u8>,
+    signature: Vec<u8>,
+    name: String,
+    expires_at: Duration,
+    slides: bool,
+}
+
+impl UnverifiedToken {
+    fn parse(credentials: &[u8]) -> Option<Self> {
+        let token = strip_auth_scheme(credentials, "Bearer ").unwrap_or(credentials);
+        let (claim, signature) = str::from_utf8(token).ok()?.split_once('.')?;
+        let claim = URL_SAFE_NO_PAD.decode(claim).ok()?;
+        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
+        let (end, name) = claim.split_first_chunk()?;
+        let end = u64::from_be_bytes(*end);
+        let name = str::from_utf8(name).ok()?.to_owned();
+        Some(Self { claim, signature, name, expires_at: Duration::from_secs((end >> 1) + 1), slides: end & 1 == 1 })
+    }
+}
+
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Token").finish_non_exhaustive()
     }
+}
+
+/// The right to wait for the verification of a password.
+pub(super) struct PendingLogin {
+    check: Arc<PasswordCheck>,
+    _permit: Option<BudgetShare>,
+}
+
+/// What the concurrent logins with one name and password share, so that only one of them computes the hash.
+#[derive(Debug)]
+struct PasswordCheck {
+    /// Locked while the password is verified. A correct password then goes into the cache. For a wrong one, this has the
+    /// [`Users::changes`] at which it was wrong.
+    wrong_at: tokio::sync::Mutex<Option<u64>>,
+    _permit: BudgetShare,
 }
 
 /// Verifies and caches credentials.
@@ -80,6 +120,9 @@ pub(super) struct Authenticator {
     threads: Arc<Semaphore>,
     thread_count: usize,
     waiting: Budget,
+    sharing: Budget,
+    /// The checks in progress, by an HMAC of the name and the password.
+    checks: Mutex<HashMap<Vec<u8>, Weak<PasswordCheck>>>,
     /// One queue per connection and one per client address. A password check waits in both before it gets a hashing
     /// thread, which shares the threads fairly among addresses and among each address's connections.
     queues: Mutex<HashMap<Consumer, Weak<Semaphore>>>,
@@ -121,6 +164,8 @@ impl Authenticator {
             threads: Arc::new(Semaphore::new(threads)),
             thread_count: threads,
             waiting: Budget::new(MAX_WAITING),
+            sharing: Budget::new(MAX_SHARING),
+            checks: Mutex::default(),
             queues: Mutex::default(),
         }
     }
@@ -188,18 +233,10 @@ impl Authenticator {
 
     /// Verifies a token, with or without the `Bearer` scheme, and returns its login.
     pub(super) fn check_token(&self, credentials: &[u8], users: &Users) -> Option<Login> {
-        let token = strip_auth_scheme(credentials, "Bearer ").unwrap_or(credentials);
-        let (claim, signature) = str::from_utf8(token).ok()?.split_once('.')?;
-        let claim = URL_SAFE_NO_PAD.decode(claim).ok()?;
-        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
-        let (end, name) = claim.split_first_chunk()?;
-        let end = u64::from_be_bytes(*end);
-        let name = str::from_utf8(name).ok()?;
-        let signer = users.users.get(name)?.secrets.signer;
+        let UnverifiedToken { claim, signature, name, expires_at, slides } = UnverifiedToken::parse(credentials)?;
+        let signer = users.users.get(&name)?.secrets.signer;
         let mut keys = self.token_signing_keys(&signer).into_iter();
         let (secret, _) = keys.find(|(_, key)| hmac::verify(key, &claim, &signature).is_ok())?;
-        let expires_at = Duration::from_secs((end >> 1) + 1);
-        let slides = end & 1 == 1;
         if self.clock.now() >= expires_at {
             return None;
         }
@@ -210,6 +247,11 @@ impl Authenticator {
             self.cache_login(credentials, &login);
         }
         Some(login)
+    }
+
+    /// Whether `credentials` are a token whose own claim says that it has expired.
+    pub(super) fn is_expired(&self, credentials: &[u8]) -> bool {
+        UnverifiedToken::parse(credentials).is_some_and(|token| self.clock.now() >= token.expires_at)
     }
 
     /// Whether the login used a token that would no longer be accepted for a new request.
@@ -230,24 +272,38 @@ impl Authenticator {
         self.waiting.try_acquire(client, 1).map_err(|_| Denial::Overloaded)
     }
 
-    /// Returns the user if the password is correct.
+    /// Like [`Self::acquire_login_permit`], for a password. Logins with the same name and password share one check.
+    pub(super) fn begin_login(&self, client: RemoteAddr, name: &str, password: &str) -> Result<PendingLogin, Denial> {
+        let key = hmac::sign(&self.pepper, format!("{}:{name}{password}", name.len()).as_bytes());
+        let mut checks = self.checks.lock();
+        if let Some(check) = checks.get(key.as_ref()).and_then(Weak::upgrade) {
+            let permit = self.sharing.try_acquire(client, 1).map_err(|_| Denial::Overloaded)?;
+            return Ok(PendingLogin { check, _permit: Some(permit) });
+        }
+        let check =
+            Arc::new(PasswordCheck { wrong_at: Default::default(), _permit: self.acquire_login_permit(client)? });
+        checks.retain(|_, check| check.strong_count() > 0);
+        checks.insert(key.as_ref().to_vec(), Arc::downgrade(&check));
+        Ok(PendingLogin { check, _permit: None })
+    }
+
+    /// Returns the user if the password is correct. `pending` is from [`Self::begin_login`] with the same arguments.
     pub(super) async fn check_password(
         &self,
+        pending: PendingLogin,
         client: RemoteAddr,
         name: &str,
         password: &str,
         users: &Users,
     ) -> Result<Option<Login>, Denial> {
-        let lookup = || self.lookup_cached_password(name, password, users);
-        if let Some(login) = lookup() {
+        let mut wrong_at = pending.check.wrong_at.lock().await;
+        if let Some(login) = self.lookup_cached_password(name, password, users) {
             return Ok(Some(login));
+        }
+        if *wrong_at == Some(users.changes) {
+            return Ok(None);
         }
         let permits = self.acquire_hashing_permits(client).await?;
-        // A new client often sends several requests at once, so a concurrent request may have verified and cached the
-        // password while this request waited for a thread.
-        if let Some(login) = lookup() {
-            return Ok(Some(login));
-        }
         let credentials = encode_basic_credentials(name, password);
         let secrets = users.users.get(name).map(|user| &user.secrets);
         let password = password.to_owned();
@@ -271,7 +327,10 @@ impl Authenticator {
                 self.cache_login(credentials.as_bytes(), &login);
                 Ok(Some(login))
             }
-            Some(_) | None => Ok(None),
+            Some(_) | None => {
+                *wrong_at = Some(users.changes);
+                Ok(None)
+            }
         }
     }
 
@@ -333,6 +392,7 @@ pub(super) fn parse_password_hash(text: &str) -> Result<String, Denial> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use muster_store::model::auth::users::{Secrets, UserChange};
 
     use super::*;
@@ -350,5 +410,28 @@ mod tests {
         };
         assert!(accepts(&node));
         assert!(!accepts(&Authenticator::new(None, Arc::default())));
+    }
+
+    #[tokio::test]
+    async fn equal_logins_share_one_permit_and_one_hash() {
+        let node = Authenticator::new(None, Arc::default());
+        let secrets = Secrets::new(bcrypt::hash("right", 4).ok());
+        let users = Users::default().apply_changes(&[UserChange::AddUser("ann".into(), secrets)]).unwrap();
+        for (password, is_right) in [("right", true), ("wrong", false)] {
+            let begin = |_| node.begin_login(None, "ann", password).unwrap();
+            let mut pending = (0..2 * MAX_WAITING).map(begin).collect::<Vec<_>>().into_iter();
+            assert_eq!(node.waiting.used(), 1);
+            let check = async |pending| node.check_password(pending, None, "ann", password, &users).await.unwrap();
+            assert_eq!(check(pending.next().unwrap()).await.is_some(), is_right);
+
+            // Without a thread, another hash would never finish.
+            let _threads = node.threads.acquire_many(node.thread_count as u32).await.unwrap();
+            for login in pending {
+                let checked = tokio::task::unconstrained(check(login)).now_or_never();
+                assert_eq!(checked.map(|login| login.is_some()), Some(is_right));
+            }
+        }
+        let guesses: Vec<_> = (0..2 * MAX_WAITING).map(|n| node.begin_login(None, "ann", &n.to_string())).collect();
+        assert!(guesses.iter().flatten().count() <= MAX_WAITING);
     }
 }

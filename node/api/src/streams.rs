@@ -37,10 +37,10 @@ pub(crate) fn end_with<T: 'static>(
     items.boxed_local()
 }
 
-/// Waits until the caller's user is deleted, its credentials are revoked, or its token from `/login` expires. Never
-/// returns for a caller without a user.
+/// Waits until the caller's user is deleted, its credentials are revoked, or its token from `/login` expires. For a
+/// caller without a user, waits until authentication is enabled.
 pub(crate) async fn wait_until_login_ends(app: Arc<AppState>, caller: Caller) -> Denial {
-    let allow = || if caller.name().is_some() { caller.rights(&app.gate.users()).map(drop) } else { Ok(()) };
+    let allow = || caller.rights(&app.gate.users()).map(drop);
     let Err(denial) =
         app.gate.run_while_logged_in(&caller, allow, std::future::pending::<std::convert::Infallible>()).await;
     denial

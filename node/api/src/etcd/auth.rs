@@ -13,11 +13,12 @@ use muster_server::service::etcd::parse_permission;
 use muster_store::model::Keys;
 use muster_store::model::auth::users::{Permission, Secrets, UserChange};
 use muster_store::model::kv::keys::Span;
+use tokio::time::Instant;
 
 use super::Call;
 use super::error::to_status;
 use crate::gate::PrivilegeLevel;
-use crate::login;
+use crate::{denials, login};
 
 /// The minimum lifetime of an auth token. After this time, the token stays valid as long as the client keeps using it.
 /// An hour leaves room for clock skew between nodes.
@@ -33,7 +34,7 @@ pub(super) async fn handle_auth_status(call: &Call, _: Empty) -> Result<AuthStat
 /// Handles `Authenticate`.
 pub(super) async fn authenticate(call: &Call, request: AuthenticateRequest) -> Result<AuthenticateResponse, Status> {
     let gate = &call.app.gate;
-    let login = gate.log_in(call.caller.address, &request.name, &request.password).await?;
+    let login = denials::log_in(&call.app, call.caller.address, &request.name, &request.password, call.timeout).await?;
     if !gate.is_auth_enabled() {
         return Err(Status::AUTH_DISABLED);
     }
@@ -46,7 +47,7 @@ pub(super) async fn authenticate(call: &Call, request: AuthenticateRequest) -> R
 
 /// Handles `UserGet`. A user without the root role may query only their own account.
 pub(super) async fn get_user(call: &Call, request: NameRequest) -> Result<RolesResponse, Status> {
-    call.app.gate.wait_briefly_for_user_changes().await;
+    call.app.keyspace.ensure_linearizable(Instant::now() + call.timeout).await.map_err(to_status)?;
     let is_own = call.caller.name() == Some(&request.name);
     call.app.gate.check_privilege_and_audit(
         &call.caller,
@@ -66,7 +67,7 @@ pub(super) async fn list_users(call: &Call, _: Empty) -> Result<UsersResponse, S
 
 /// Handles `RoleGet`. A user without the root role may query only the roles that they have.
 pub(super) async fn get_role(call: &Call, RoleRequest { role }: RoleRequest) -> Result<RoleGetResponse, Status> {
-    call.app.gate.wait_briefly_for_user_changes().await;
+    call.app.keyspace.ensure_linearizable(Instant::now() + call.timeout).await.map_err(to_status)?;
     let users = call.app.gate.users();
     let is_own =
         call.caller.name().and_then(|name| users.users.get(name)).is_some_and(|user| user.roles.contains(&role));

@@ -162,7 +162,7 @@ async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Byte
     let allow = || {
         gate.check_key_access(&call.caller, Access::ReadWrite, KeyspaceKind::Kv, || Keys::Prefix(name.prefix.clone()))
     };
-    allow()?;
+    call.authorize(false, allow).await?;
     gate.check_lease_access(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
     let _permit = call.app.load_limits.begin_long_wait(call.caller.address, Priority::Ordinary)?;
     let lease = given.map_or(LockLease::New(DEFAULT_TTL), LockLease::Given);
@@ -178,6 +178,6 @@ async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Byte
     let locked = gate.run_while_logged_in(&call.caller, allow, keyspace.acquire_lock(&request));
     // Enforce the deadline here, because a hung or partitioned client will not cancel its call.
     let locked = timeout(call.client_timeout.unwrap_or(Duration::MAX), locked).await;
-    let locked = locked.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))?;
+    let locked = locked.map_err(|_| super::deadline_exceeded_status())?;
     locked?.map_err(to_status)?.ok_or(Status::TIMEOUT)
 }

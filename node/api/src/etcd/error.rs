@@ -1,6 +1,6 @@
 //! Maps the node's errors to the codes and messages that etcd's clients expect.
 
-use muster_etcd_wire::{Code, Status};
+use muster_etcd_wire::{Code, Method, Status};
 use muster_server::admin::AdminError;
 use muster_store::model::auth::users::UserError;
 use muster_store::model::kv::transaction::TxnError;
@@ -22,6 +22,34 @@ pub(crate) fn to_status(error: impl ToStatus) -> Status {
 
 pub(crate) fn unknown_method_status(path: &str) -> Status {
     Status::new(Code::Unimplemented, format!("unknown etcd API method {path:.100}"))
+}
+
+/// Reports a passing condition so that etcd's Go client retries. That client logs in before it reopens a stream, and
+/// gives up its watches for good unless a failure of either step has the code `Unavailable`.
+pub(super) fn to_retryable_status(method: Method, needs_leader: bool, status: Status) -> Status {
+    match method {
+        // The client has asked to be told.
+        _ if needs_leader && status == Status::NO_LEADER => status,
+        // The client turns each of etcd's own messages into an error without a code, so this needs another text.
+        Method::Authenticate if status == Status::OVERLOADED || status.code == Code::Unavailable => {
+            Status::new(Code::Unavailable, format!("cannot check the password now; try again ({})", status.message))
+        }
+        // This message ends a watch despite its code.
+        Method::Watch if status == Status::NO_LEADER => Status::TIMEOUT,
+        Method::Watch | Method::LeaseKeepAlive | Method::Observe if status == Status::OVERLOADED => {
+            Status { code: Code::Unavailable, ..status }
+        }
+        _ => status,
+    }
+}
+
+/// Like [`to_retryable_status`], for a stream that was open. If its login has ended, the client logs in and resumes,
+/// and only a client without a valid password is refused then.
+pub(super) fn to_final_stream_status(method: Method, needs_leader: bool, status: Status) -> Status {
+    if status == Status::INVALID_TOKEN || status == Status::EMPTY_USER {
+        return Status { code: Code::Unavailable, ..status };
+    }
+    to_retryable_status(method, needs_leader, status)
 }
 
 impl From<Overloaded> for Status {

@@ -26,6 +26,8 @@ use crate::limits::grow_body_reservation;
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// When a streaming call is rejected, how long to wait for the client's first request before sending the error.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a login that the client should retry waits for its error. Some Go clients retry without a pause.
+const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Returns the gRPC handler for the listener.
 pub(crate) fn create_grpc_handler(app: Arc<AppState>) -> GrpcHandler {
@@ -41,6 +43,9 @@ async fn serve_call(
     let (head, body) = request.into_parts();
     let mut response = Response::new(());
     response.headers_mut().insert(CONTENT_TYPE, grpc::CONTENT_TYPE);
+    if head.headers.contains_key("grpc-encoding") {
+        response.headers_mut().insert("grpc-accept-encoding", HeaderValue::from_static("identity"));
+    }
     let reply = tokio::select! {
         biased;
         // The box frees the handler's memory before a stream begins, which may stay open for days.
@@ -114,6 +119,9 @@ async fn start_call(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &
         // The call was rejected, but wait for the client's first request before sending the error. Otherwise Go's
         // client reports a bare EOF instead of the reason.
         let _: Result<_, _> = timeout(FIRST_REQUEST_TIMEOUT, body.data()).await;
+    }
+    if method == Method::Authenticate && reply.as_ref().is_err_and(|status| status.code == Code::Unavailable) {
+        sleep(LOGIN_RETRY_DELAY).await;
     }
     reply
 }

@@ -74,7 +74,7 @@ pub(super) async fn handle_delete_range(call: &Call, request: DeleteRangeRequest
         (Keys::One(_), true) | (_, false) => call.unary_reply(&delete_in_txn(call, request).await?),
         (keys, true) => {
             // The previous values may not fit in memory, so they are streamed from the revision before the delete.
-            call.app.gate.check_read_access(&call.caller, &keys)?;
+            call.authorize(false, || call.app.gate.check_read_access(&call.caller, &keys)).await?;
             let hold = call.app.keyspace.pin_history(None);
             let response = delete_in_txn(call, DeleteRangeRequest { prev_kv: false, ..request.clone() }).await?;
             match response.deleted {
@@ -106,7 +106,7 @@ pub(super) async fn authorize_and_write(
     call: &Call,
     operation: Operation,
 ) -> Result<muster_store::model::Written, Status> {
-    call.app.gate.check_operation_access(&call.caller, &operation)?;
+    call.authorize(false, || call.app.gate.check_operation_access(&call.caller, &operation)).await?;
     call.app.keyspace.write(operation, call.caller.origin(), call.timeout).await.map_err(to_status)
 }
 
@@ -124,17 +124,18 @@ pub(super) async fn handle_txn(call: &Call, request: TxnRequest) -> Result<TxnRe
     let (txn, reads) = validate_txn(request, call.app.etcd_limits)?;
     let txn = Arc::new(txn);
     let keyspace = &call.app.keyspace;
-    if linearizable || !txn.is_read_only() {
+    let is_local = !linearizable && txn.is_read_only();
+    if !is_local {
         keyspace.wait_for_current_auth_data(call.timeout).await.map_err(to_status)?;
     }
     // Check the permissions for the operations, and for the previous values that they return.
     let operation = Operation::Txn(txn.clone());
-    call.app.gate.check_operation_access(&call.caller, &operation)?;
     let reads = Arc::new(reads);
     let queries = reads.queries();
     let allow_reads =
         || queries.iter().try_for_each(|query| call.app.gate.check_read_access(&call.caller, &query.keys));
-    allow_reads()?;
+    let allow = || call.app.gate.check_operation_access(&call.caller, &operation).and_then(|()| allow_reads());
+    call.authorize(is_local, allow).await?;
     let (response, revision) = if txn.is_read_only() {
         // A read-only transaction bypasses the log and runs on a snapshot.
         let reads = reads.clone();

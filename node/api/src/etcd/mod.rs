@@ -30,6 +30,7 @@ use std::time::Duration;
 use bytes::Bytes;
 pub(super) use codec::Codec;
 pub(super) use error::unknown_method_status;
+use futures_util::future::OptionFuture;
 use futures_util::stream::LocalBoxStream;
 use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt};
 use muster_cluster::world;
@@ -47,14 +48,14 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use self::error::to_status;
+use self::error::{to_final_stream_status, to_retryable_status, to_status};
 use super::AppState;
 use super::admission::{self, CallClass};
-use super::gate::{Caller, PrivilegeLevel};
+use super::gate::{Caller, Denial, PrivilegeLevel};
 use super::limits::Priority;
 use super::observer::RequestObserver;
 use super::reservation::{Encoding, ResponseReservation};
-use super::streams;
+use super::{denials, streams};
 
 /// The etcd version that this API emulates. Clients parse it as three numbers and use it to detect features.
 pub(super) const VERSION: &str = "3.6.0";
@@ -179,6 +180,17 @@ fn access_policy(method: Method) -> (CallClass, PrivilegeLevel) {
     }
 }
 
+/// Returns how long a call may wait for this node to catch up before it is denied, or `None` if it never needs a leader.
+fn confirmation_timeout(app: &AppState, method: Method, timeout: Duration) -> Option<Duration> {
+    use Method::*;
+    match method {
+        HealthCheck | HealthWatch | Authenticate | AuthStatus | MemberList | Status | Alarm => None,
+        // Only the request tells whether such a read is local, so a node without a leader fails at once.
+        Range | RangeStream | Txn if app.keyspace.leader().is_none() => Some(Duration::ZERO),
+        _ => Some(timeout),
+    }
+}
+
 /// Handles a call and records its metrics.
 ///
 /// `read` receives the request size limit and is called only after the client has been admitted. It returns the
@@ -188,7 +200,7 @@ pub(super) async fn handle_etcd_call<R>(
     head: CallMetadata<'_>,
     read: impl AsyncFnOnce(usize) -> Result<(Requests, R), Status>,
 ) -> Result<Reply, Status> {
-    let method = head.method;
+    let CallMetadata { method, timeout, needs_leader, .. } = head;
     let observer = RequestObserver::new(
         app,
         method.name(),
@@ -197,6 +209,14 @@ pub(super) async fn handle_etcd_call<R>(
     );
     let reply = observer.run_with_trace(pin!(authorize_and_run_call(app, head, read))).await;
     let took = observer.elapsed();
+    let reply = reply.map_err(|status| {
+        // A wait for a read index or for a write reports a missing leader, even if it only ran out of the client's time.
+        let is_late = timeout.is_some_and(|timeout| took >= timeout) && app.keyspace.leader().is_some();
+        if is_late && status == Status::NO_LEADER {
+            return deadline_exceeded_status();
+        }
+        to_retryable_status(method, needs_leader, status)
+    });
     let (codes, times) = &app.etcd.calls[method as usize];
     let code = reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok);
     codes[code as usize].fetch_add(1, Ordering::Relaxed);
@@ -235,7 +255,9 @@ async fn authorize_and_run_call<R>(
         Box::pin(app.keyspace.wait_for_first_entry(Instant::now() + timeout)).await.map_err(to_status)?;
     }
     // Authenticate the client. Some calls are open to anyone, but unauthenticated clients get tighter limits.
-    let caller = app.gate.authenticate_client(credentials, peer).await?;
+    let needed = if method == Method::Watch { PrivilegeLevel::User } else { level };
+    let caller =
+        denials::identify(app, credentials, peer, needed, || confirmation_timeout(app, method, timeout)).await?;
     app.gate.check_privilege_and_audit(&caller, level, method.name())?;
     let denial = if level == PrivilegeLevel::Anyone {
         app.gate.check_privilege(&caller, PrivilegeLevel::User).err()
@@ -252,6 +274,8 @@ async fn authorize_and_run_call<R>(
     // Read the request.
     let limit = if is_client_streaming(method) {
         MAX_STREAMED_REQUEST_BYTES
+    } else if matches!(method, Method::Put | Method::Txn | Method::Campaign | Method::Proclaim) {
+        denials::write_size_limit(app, &caller, app.max_request_size(), timeout).await?
     } else {
         app.gate.request_size_limit(&caller, app.max_request_size())
     };
@@ -294,8 +318,14 @@ async fn authorize_and_run_call<R>(
         }
         (Reply::Many(responses), _) => {
             let responses = GuardedStream::new(charge_to_current_client(responses), health_watch_permit).boxed_local();
-            let ended = wait_for_end_of_stream(app.clone(), stream_caller.unwrap_or_default(), needs_leader);
-            Reply::Many(streams::end_with(responses, ended.map(Err)))
+            let is_resumable = stream_caller.is_some();
+            let ended = wait_for_end_of_stream(app.clone(), stream_caller, needs_leader);
+            let responses = streams::end_with(responses, ended.map(Err));
+            Reply::Many(if is_resumable {
+                responses.map_err(move |status| to_final_stream_status(method, needs_leader, status)).boxed_local()
+            } else {
+                responses
+            })
         }
         (Reply::Long(pieces), _) => Reply::Long(charge_to_current_client(pieces)),
         (reply @ Reply::One(_), _) => reply,
@@ -391,13 +421,18 @@ pub(super) async fn end_streams_without_leader(app: Weak<AppState>) {
     }
 }
 
-/// Waits until the node stops, the caller's login ends or, if `needs_leader` is set, the node loses its leader.
-async fn wait_for_end_of_stream(app: Arc<AppState>, caller: Caller, needs_leader: bool) -> Status {
+/// Waits until the node stops, the login of `caller` ends or, if `needs_leader` is set, the node loses its leader.
+async fn wait_for_end_of_stream(app: Arc<AppState>, caller: Option<Caller>, needs_leader: bool) -> Status {
+    let login_ended = OptionFuture::from(caller.map(|caller| streams::wait_until_login_ends(app.clone(), caller)));
     tokio::select! {
         closed = app.keyspace.wait_until_closed() => to_status(closed),
-        denial = streams::wait_until_login_ends(app.clone(), caller) => denial.into(),
+        Some(denial) = login_ended => denial.into(),
         () = app.etcd.leader_lost.notified(), if needs_leader => Status::NO_LEADER,
     }
+}
+
+fn deadline_exceeded_status() -> Status {
+    Status::new(Code::DeadlineExceeded, "context deadline exceeded")
 }
 
 /// Returns etcd's 64-bit ID for a member or cluster. It is never 0, because it includes the UUID's version bits.
@@ -412,6 +447,11 @@ fn response_header(identity: &NodeIdentity, revision: u64) -> Option<Header> {
 }
 
 impl Call {
+    /// Runs a permission check, and [confirms](denials::confirm) a denial unless the call `is_local`.
+    async fn authorize(&self, is_local: bool, check: impl Fn() -> Result<(), Denial>) -> Result<(), Denial> {
+        denials::confirm(&self.app, || (!is_local).then_some(self.timeout), check).await
+    }
+
     /// Runs `read` on a consistent snapshot of the keyspace. The server's timeout limits the wait for sufficiently
     /// fresh data. Only the client's deadline limits the scan itself.
     async fn read_from_snapshot<T: Send + 'static>(
@@ -425,7 +465,7 @@ impl Call {
         let scanned =
             tokio::time::timeout(self.client_timeout.unwrap_or(Duration::MAX), keyspace.read_local_snapshot(read))
                 .await;
-        scanned.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))?.map_err(to_status)
+        scanned.map_err(|_| deadline_exceeded_status())?.map_err(to_status)
     }
 
     fn reservation(&self) -> &Arc<ResponseReservation> {

@@ -80,7 +80,7 @@ pub(super) async fn handle_range(call: &Call, request: RangeRequest) -> Result<R
     if let Keys::One(key) = &query.keys
         && query.revision().is_none()
     {
-        call.app.gate.check_read_access(&call.caller, &query.keys)?;
+        query.authorize(call).await?;
         let reading = call
             .app
             .keyspace
@@ -187,7 +187,7 @@ async fn read_first_piece<T: Send + 'static>(
     query: &RangeQuery,
     encode: impl Fn(RangeResponse, &RemainingKeys) -> T + Send + Sync + 'static,
 ) -> Result<(T, RemainingKeys, u64), Status> {
-    call.app.gate.check_read_access(&call.caller, &query.keys)?;
+    query.authorize(call).await?;
     let own = query.clone();
     let counts = call.app.etcd.key_counts.clone();
     let identity = call.app.identity.clone();
@@ -266,6 +266,11 @@ impl RangeQuery {
             Keys::One(_) => 1,
             Keys::Prefix(_) | Keys::Range { .. } => self.limit(),
         }
+    }
+
+    async fn authorize(&self, call: &Call) -> Result<(), Status> {
+        let check = || call.app.gate.check_read_access(&call.caller, &self.keys);
+        Ok(call.authorize(self.request.serializable, check).await?)
     }
 
     fn limit(&self) -> usize {

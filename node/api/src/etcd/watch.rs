@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::error::to_status;
 use super::events::{EventBatch, LargeRevision, WatchEventReader};
 use super::{Call, MAX_WAIT, Messages, Reply};
+use crate::gate::Denial;
 use crate::limits::WatchPermit;
 
 /// How often idle watches with `progress_notify` get a notification. This is much shorter than etcd's default of ten
@@ -176,7 +177,7 @@ impl WatchStream {
     /// Creates a watch. The inner error is the `cancel_reason` that rejects this watch, and the outer error ends the
     /// stream.
     async fn create_watch(&mut self, request: WatchCreateRequest) -> Result<Result<(), String>, Status> {
-        let (keys, id, start, permit) = match self.validate_create_request(&request) {
+        let (keys, id, start, permit) = match self.validate_create_request(&request).await? {
             Ok(checked) => checked,
             Err(reason) => return Ok(Err(reason)),
         };
@@ -227,21 +228,35 @@ impl WatchStream {
         Ok(Ok(()))
     }
 
-    /// Validates a new watch and returns its keys, ID, start revision and permit. The error is the `cancel_reason`.
-    fn validate_create_request(
+    /// Validates a new watch and returns its keys, ID, start revision and permit. The errors are as for
+    /// [`Self::create_watch`].
+    async fn validate_create_request(
         &mut self,
         request: &WatchCreateRequest,
-    ) -> Result<(Keys, i64, u64, WatchPermit), String> {
-        let start = u64::try_from(request.start_revision).map_err(|_| Status::COMPACTED.message)?;
+    ) -> Result<Result<(Keys, i64, u64, WatchPermit), String>, Status> {
+        let Ok(start) = u64::try_from(request.start_revision) else { return Ok(Err(Status::COMPACTED.message.into())) };
         let key = if request.key.is_empty() { &Bytes::from_static(&[0]) } else { &request.key };
-        let keys = parse_key_range(key, &request.range_end).map_err(|status| status.to_string())?;
+        let keys = match parse_key_range(key, &request.range_end) {
+            Ok(keys) => keys,
+            Err(status) => return Ok(Err(status.to_string())),
+        };
         let Call { app, caller, .. } = &self.call;
-        let allowed = app.gate.check_token_not_expired(caller).and_then(|()| app.gate.check_read_access(caller, &keys));
-        allowed.map_err(|denial| Status::from(denial).to_string())?;
-        if Span::from_keys(&keys).is_empty() {
+        let check =
+            || app.gate.check_token_not_expired(caller).and_then(|()| app.gate.check_read_access(caller, &keys));
+        match self.call.authorize(false, check).await {
+            Ok(()) => Ok(self.admit_watch(request, &keys).map(|(id, permit)| (keys, id, start, permit))),
+            // Clients take a canceled watch as final, but reopen a stream.
+            Err(Denial::Read(unconfirmed)) => Err(to_status(unconfirmed)),
+            Err(denial) => Ok(Err(Status::from(denial).to_string())),
+        }
+    }
+
+    /// Returns the ID and the permit for a new watch. The error is the `cancel_reason`.
+    fn admit_watch(&mut self, request: &WatchCreateRequest, keys: &Keys) -> Result<(i64, WatchPermit), String> {
+        if Span::from_keys(keys).is_empty() {
             return Err("mvcc: watcher range is empty".to_owned());
         }
-        let permit = app.load_limits.admit_watch(caller.address, &keys)?;
+        let permit = self.call.app.load_limits.admit_watch(self.call.caller.address, keys)?;
         let id = match request.watch_id {
             0 => {
                 let free = (self.next_id..).find(|id| !self.open.contains_key(id)).unwrap_or_default();
@@ -253,7 +268,7 @@ impl WatchStream {
             }
             id => id,
         };
-        Ok((keys, id, start, permit))
+        Ok((id, permit))
     }
 
     /// Cancels the watch `last.watch_id` and queues `last` as its final response. Does nothing if that watch is not
@@ -268,8 +283,11 @@ impl WatchStream {
     /// Queues the responses for a batch, or cancels the watch if it was compacted or has lost its permission.
     fn queue_batch(&mut self, id: i64, batch: BatchResult) -> Result<(), Status> {
         let Some(open) = self.open.get_mut(&id) else { return Ok(()) };
-        self.call.app.gate.check_login_token(&self.call.caller)?;
-        if let Err(denial) = self.call.app.gate.check_read_access(&self.call.caller, &open.keys) {
+        if let Err(denial) = self.call.app.gate.check_token_and_read_access(&self.call.caller, &open.keys) {
+            // Without a valid login, the whole stream ends, so that the client logs in and resumes.
+            if !matches!(denial, Denial::Forbidden(_)) {
+                return Err(denial.into());
+            }
             self.cancel_watch(WatchResponse {
                 cancel_reason: Status::from(denial).to_string(),
                 ..self.empty_response(id, 0)

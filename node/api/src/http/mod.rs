@@ -26,6 +26,7 @@ pub(crate) mod server;
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use actix_web::http::header::{AUTHORIZATION, HeaderValue};
 use actix_web::http::{Method, StatusCode};
@@ -33,6 +34,7 @@ use actix_web::web::Payload;
 use actix_web::{HttpMessage, HttpRequest, HttpResponse};
 use error::ApiError;
 use muster_api::ErrorCode;
+use muster_api::kv::Consistency;
 use muster_store::model::ReadError;
 use percent_encoding::percent_decode;
 use query::Query;
@@ -42,10 +44,10 @@ use routes::{Route, kv};
 use uuid::Uuid;
 
 use super::admission::CallClass;
-use super::gate::{Caller, PrivilegeLevel};
+use super::gate::{Caller, Denial, PrivilegeLevel};
 use super::limits::{Overloaded, Priority, WaitPermit};
 use super::observer::RequestObserver;
-use super::{AppState, admission};
+use super::{AppState, admission, denials};
 
 /// The route that a request matched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,14 +63,46 @@ fn is_read_request(request: &HttpRequest) -> bool {
 
 /// Authenticates the client, checks its privilege level, and stores the [`Caller`] in the request.
 async fn authenticate(app: &AppState, request: &HttpRequest, route: Route) -> Result<(), ApiError> {
-    let caller = app
-        .gate
-        .authenticate_client(authorization_header(request), muster_listener::request_peer(request).as_deref())
-        .await?;
+    let level = route.required_privilege(request.method());
+    let peer = muster_listener::request_peer(request);
+    let timeout = || confirmation_timeout(request);
+    let caller = denials::identify(app, authorization_header(request), peer.as_deref(), level, timeout).await?;
     let call = format_args!("{} {}", request.method(), route.template());
-    app.gate.check_privilege_and_audit(&caller, route.required_privilege(request.method()), call)?;
+    app.gate.check_privilege_and_audit(&caller, level, call)?;
     request.extensions_mut().insert(caller);
     Ok(())
+}
+
+/// Authenticates a client whose login has ended during its request, and returns whether that has succeeded. It does if
+/// authentication has just been enabled, or if the password was set to the same value, but never for an ended token.
+async fn log_in_again(app: &AppState, request: &HttpRequest) -> bool {
+    let Some((route, _)) = Route::match_path(request.uri().path()) else { return false };
+    let caller = caller(request);
+    let may_help = caller.name().is_none() || caller.password_login().is_some();
+    may_help && authorization_header(request).is_some() && authenticate(app, request, route).await.is_ok()
+}
+
+/// Runs a permission check, and [confirms](denials::confirm) a denial unless the request is a local read.
+async fn authorize<T>(
+    app: &AppState,
+    request: &HttpRequest,
+    check: impl Fn() -> Result<T, Denial>,
+) -> Result<T, Denial> {
+    denials::confirm(app, || confirmation_timeout(request), check).await
+}
+
+/// Returns how long a request may wait for this node to catch up before it is denied, or `None` for a local read.
+fn confirmation_timeout(request: &HttpRequest) -> Option<Duration> {
+    use Route::*;
+    let is_local = is_read_request(request)
+        && match Route::match_path(request.uri().path())?.0 {
+            Key | Keys | History => Query::parse(request.query_string())
+                .and_then(|mut query| query.take_freshness(Consistency::Linearizable))
+                .is_ok_and(|freshness| !freshness.linearizable),
+            RingKey | RingKeys | Watch | RevisionAt | Leases | Lease | Lock | Check | Backup => false,
+            _ => true,
+        };
+    (!is_local).then(|| Query::peek_timeout(request))
 }
 
 fn request_priority(request: &HttpRequest) -> Priority {
@@ -177,10 +211,12 @@ async fn admit_and_handle(
     let peer = muster_listener::request_peer(request);
     admission::admit_call(app, class, peer.as_deref(), authorization_header(request), || Query::peek_timeout(request))
         .await?;
-    // While authentication is disabled, don't identify the caller of an ordinary call. Administrative calls always
-    // identify the caller, for the audit log.
+    // While authentication is disabled, don't identify the caller of an ordinary call without credentials.
+    // Administrative calls always identify the caller, for the audit log.
+    let has_credentials = level != PrivilegeLevel::Anyone && authorization_header(request).is_some();
     if level == PrivilegeLevel::Root
         || at.route == Route::Users
+        || has_credentials
         || (level == PrivilegeLevel::User && (app.gate.is_auth_enabled() || app.gate.has_secret()))
     {
         Box::pin(authenticate(app, request, at.route)).await?;
@@ -197,6 +233,13 @@ async fn admit_and_handle(
         Route::Key if is_read_request(request) => kv::get_key(app, request, at.variable_part).await,
         route => route.call(app, request, payload, at.variable_part).await,
     };
+    // Clients take 401 as final, so a request that only needs a new login gets an error that they retry.
+    if has_credentials
+        && response.as_ref().is_err_and(|error| error.status() == StatusCode::UNAUTHORIZED)
+        && Box::pin(log_in_again(app, request)).await
+    {
+        return Err(ReadError::NotReady("the users have changed during the request; try again".to_owned()).into());
+    }
     // A new node serves status reads without authentication, because it has not replicated the users and roles yet. If
     // they arrived during this request and authentication turns out to be enabled, discard the response, because the
     // client's permissions were never checked.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use actix_web::HttpRequest;
 use muster_api::Key;
-use muster_api::key::{MAX_KEY, MAX_STORED_KEY};
+use muster_api::key::MAX_STORED_KEY;
 use muster_api::kv::{Consistency, DEFAULT_PAGE, MAX_PAGE};
 use muster_api::quantity::Span;
 use muster_api::time::Time;
@@ -248,11 +248,11 @@ pub(super) fn validate_wait_duration(name: &str, wanted: Duration) -> Result<Dur
 /// Checks that `key`, a prefix or range bound given as the parameter `name`, is not too long.
 pub(super) fn validate_key_bound(name: &str, key: Key) -> Result<Key, ApiError> {
     match key.as_bytes().len() {
-        ..=MAX_KEY => Ok(key),
-        // `start_after` may be longer, because the previous page may end with a key written through etcd's API, which
-        // allows longer keys.
-        ..=MAX_STORED_KEY if name == "start_after" => Ok(key),
-        long => Err(ApiError::bad_request(format!("`{name}` is too long: {long} bytes, but the limit is {MAX_KEY}"))),
+        // A bound may come from a key that etcd's API has written, with a zero byte for "after this key".
+        length if length <= MAX_STORED_KEY + 1 => Ok(key),
+        long => {
+            Err(ApiError::bad_request(format!("`{name}` is too long: {long} bytes, but the limit is {MAX_STORED_KEY}")))
+        }
     }
 }
 

@@ -13,5 +13,6 @@ mod reads;
 mod registration;
 mod renewals;
 pub(crate) mod ring;
+mod round_trips;
 mod undo;
 mod writes;

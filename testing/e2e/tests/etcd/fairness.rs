@@ -12,7 +12,7 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::{connect, prefix, put, range};
 use muster_e2e::{Cluster, Http, Plan, TestDir, binaries, eventually, raw_sockets};
 use muster_etcd_wire::messages::*;
-use muster_etcd_wire::{Client, Method, Status, Stream};
+use muster_etcd_wire::{Client, Code, Method, Status, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{timeout, timeout_at};
@@ -180,17 +180,19 @@ async fn wrong_passwords_hold_up_no_other_login() {
     let to = cluster.nodes[0].http();
     let mut guesses = Vec::new();
     // One other address with many connections, and one connection from the user's own address.
-    for _ in 0..100 {
+    // Equal guesses would share one hash, and an address gets only ten guesses for each user.
+    let guess = |number: usize| AuthenticateRequest { name: number.to_string(), ..login("guess") };
+    for number in 0..100 {
         let socket = raw_sockets::connect_from(Ipv4Addr::new(127, 99, 0, 1), to).await.unwrap();
         let guesser = Client::new(socket, &cluster.endpoint(0)).await.unwrap();
-        guesses.push(guesser.start_server_stream(Method::Authenticate, &login("guess")).await.unwrap());
+        guesses.push(guesser.start_server_stream(Method::Authenticate, &guess(number)).await.unwrap());
     }
     let neighbor = connect(to).await.unwrap();
-    for _ in 0..300 {
-        guesses.push(neighbor.start_server_stream(Method::Authenticate, &login("guess")).await.unwrap());
+    for number in 100..400 {
+        guesses.push(neighbor.start_server_stream(Method::Authenticate, &guess(number)).await.unwrap());
     }
     let ends = guesses.iter_mut().rev().take(100).map(|guess| Box::pin(guess.next_bytes()));
-    assert_eq!(futures_util::future::select_all(ends).await.0, Err(Status::OVERLOADED));
+    assert_eq!(futures_util::future::select_all(ends).await.0.unwrap_err().code, Code::Unavailable);
 
     let client = connect(to).await.unwrap();
     client.call_unary::<AuthenticateResponse>(Method::Authenticate, &login("secret")).await.unwrap();

@@ -8,6 +8,7 @@ mod faults;
 mod hostile;
 mod kubernetes;
 mod locks;
+mod protocols;
 mod requests;
 mod restarts;
 mod streams;

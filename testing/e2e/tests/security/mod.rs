@@ -1,5 +1,6 @@
 //! Users, TLS, the secret, and hostile clients.
 
+mod denials;
 mod hostile;
 mod keys;
 mod networks;

@@ -168,7 +168,7 @@ async fn root_can_find_and_delete_a_user_who_hoards_watches() {
     })
     .await;
     for mut stream in [hoard, renewals] {
-        assert_eq!(stream.next_bytes().await.unwrap_err().code, Code::Unauthenticated);
+        assert_eq!(stream.next_bytes().await.unwrap_err().code, Code::Unavailable);
     }
     assert!(events.text().await.unwrap().contains("event: error"));
 }

@@ -12,7 +12,7 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::connect;
 use muster_e2e::{Cluster, Http, Process, binaries, eventually};
 use muster_etcd_wire::messages::*;
-use muster_etcd_wire::{Method, Status};
+use muster_etcd_wire::{Code, Method, Status};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -107,7 +107,8 @@ async fn open_calls_of_both_apis_end_with_their_token() {
     assert_eq!(locked.unwrap().unwrap_err(), Status::INVALID_TOKEN);
     assert!(watched.text().contains("invalid auth token"), "{}", watched.text());
     for mut stream in [watches, renewals, leaders] {
-        assert_eq!(timeout(SOON, stream.next_bytes()).await.unwrap().unwrap_err(), Status::INVALID_TOKEN);
+        let ended = timeout(SOON, stream.next_bytes()).await.unwrap().unwrap_err();
+        assert_eq!(ended, Status { code: Code::Unavailable, ..Status::INVALID_TOKEN });
     }
 
     scene.root.put("k", "v").await.unwrap();

@@ -174,6 +174,13 @@ def format_expiry(ttl: Duration | None, lease: HasLeaseId | str | None) -> dict[
     return {}
 
 
+def format_ring_expiry(ttl: Duration | None) -> dict[str, str]:
+    """Like `format_expiry`, but also takes less than a second, which may be the time that a sibling has left."""
+    if ttl is not None and 0.001 <= (seconds := to_seconds("ttl", ttl)) < MIN_TTL:
+        return {"ttl": format_duration(seconds)}
+    return format_expiry(ttl, None)
+
+
 def format_duration(seconds: float) -> str:
     """Formats a duration for the API, in whole milliseconds."""
     return f"{round(seconds * 1000)}ms"

@@ -63,7 +63,7 @@ def put(
         json: An object to store as JSON, instead of `value`.
         context: Replaces only the values that this context of a read or a write identifies, and keeps the others as
             siblings. After a `get` of an absent key, pass `EMPTY_CONTEXT`. By default, the write replaces all values.
-        ttl: Lets the value expire this many seconds after the write, at least 1.
+        ttl: Lets the value expire this many seconds after the write.
         content_type: The media type that readers receive.
         consistency: How many owners must have the write on disk.
 
@@ -73,7 +73,7 @@ def put(
     request = delete(key, context=context, consistency=consistency, timeout=timeout)
     body, content_type = arguments.encode_content(value, json, content_type)
     headers = {**request.headers, "content-type": content_type} if content_type else request.headers
-    query = {**request.query, **arguments.format_expiry(ttl, None)}
+    query = {**request.query, **arguments.format_ring_expiry(ttl)}
     return replace(request, method="PUT", query=query, headers=headers, body=body)
 
 

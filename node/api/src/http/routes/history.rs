@@ -17,7 +17,7 @@ use crate::http::error::ApiError;
 #[cfg(test)]
 use crate::http::openapi::{params, responses::*};
 use crate::http::query::Query;
-use crate::http::{body, caller, response};
+use crate::http::{authorize, body, caller, response};
 use crate::reservation::{Encoding, ResponseReservation};
 
 /// List the changes of a key.
@@ -45,7 +45,7 @@ pub(super) async fn get_key_history(
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
     let allow = || app.gate.check_token_and_read_access(&caller(request), &Keys::One(key.clone()));
-    allow()?;
+    authorize(app, request, allow).await?;
     let permit = acquire_revision_wait_permit(app, request, freshness)?;
     let reservation = ResponseReservation::new(app, request.peer_addr(), Encoding::Json);
     let reading = reservation
@@ -135,7 +135,8 @@ pub(super) async fn pause_retention(
     let (PauseRetentionRequest { prefix }, _share) =
         body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
     let caller = caller(request);
-    app.gate.check_key_access(&caller, Access::ReadWrite, KeyspaceKind::Kv, || Keys::Prefix(prefix.clone().into()))?;
+    let keys = || Keys::Prefix(prefix.clone().into());
+    authorize(app, request, || app.gate.check_key_access(&caller, Access::ReadWrite, KeyspaceKind::Kv, keys)).await?;
     let paused = app.keyspace.pause_retention(RETENTION_PAUSE, timeout);
     caller.audit(Action::PauseRetention(&prefix), paused).await?;
     Ok(HttpResponse::NoContent().finish())

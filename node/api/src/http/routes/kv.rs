@@ -11,7 +11,8 @@ use muster_api::kv::{DeletePrefixResponse, DeleteResponse, PutResponse};
 use muster_api::session::WriteId;
 use muster_api::users::{Access, KeyspaceKind};
 use muster_store::model::{
-    Freshness, Keys, Lifetime, Operation, Origin, PageQuery, Put, ReadResult, RetryId, Versioned, WriteError, Written,
+    AccessError, Freshness, Keys, Lifetime, Operation, Origin, PageQuery, Put, ReadResult, Rejection, RetryId,
+    Versioned, WriteError, Written,
 };
 use muster_store::trace;
 use tokio::time::Instant;
@@ -24,7 +25,7 @@ use crate::http::error::ApiError;
 #[cfg(test)]
 use crate::http::openapi::{params, responses::*};
 use crate::http::query::Query;
-use crate::http::{authenticate, begin_long_wait, body, caller, idempotency, response};
+use crate::http::{authenticate, authorize, begin_long_wait, body, caller, idempotency, log_in_again, response};
 use crate::limits::WaitPermit;
 use crate::reservation::{Encoding, ResponseReservation};
 
@@ -75,7 +76,7 @@ pub(in crate::http) async fn get_key(
         app.gate.check_login_token(&caller)?;
         app.gate.check_key_access(&caller, Access::Read, KeyspaceKind::Kv, || Keys::One(key.clone().into()))
     };
-    allow()?;
+    authorize(app, request, allow).await?;
     if let Some(time) = time {
         revision = Some(Box::pin(app.keyspace.find_revision_at_time(time, timeout)).await?);
     }
@@ -291,7 +292,7 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
     query.reject_unknown_parameters()?;
     let keys = wanted.keys.clone();
     let allow = || app.gate.check_token_and_read_access(&caller(request), &keys);
-    allow()?;
+    authorize(app, request, allow).await?;
     if let Some(time) = time {
         wanted.revision = Some(app.keyspace.find_revision_at_time(time, timeout).await?);
     }
@@ -386,8 +387,29 @@ impl WriteOptions {
         Ok(options)
     }
 
+    /// Checks that the client may run `operation`, and calls `send` with the write's origin. The inner result is that of
+    /// `send`.
+    pub(super) async fn authorize_and_send<T, F: Future<Output = Result<T, WriteError>>>(
+        &self,
+        app: &AppState,
+        request: &HttpRequest,
+        operation: &Operation,
+        send: impl Fn(Origin) -> F,
+    ) -> Result<Result<T, WriteError>, ApiError> {
+        authorize(app, request, || app.gate.check_operation_access(&caller(request), operation)).await?;
+        let result = send(self.build_origin(request, operation)?).await;
+        // The login has ended before the write was applied. The client cannot just retry, because replicas remember the
+        // denial under its retry id.
+        if let Err(WriteError::Rejected(Rejection::Denied(AccessError::Anonymous | AccessError::Unproven))) = result
+            && Box::pin(log_in_again(app, request)).await
+        {
+            return Ok(Box::pin(send(self.build_origin(request, operation)?.for_second_attempt("login"))).await);
+        }
+        Ok(result)
+    }
+
     /// Returns the write's author, and the identifier by which retries of the write are recognized.
-    pub(super) fn build_origin(&self, request: &HttpRequest, operation: &Operation) -> Result<Origin, ApiError> {
+    fn build_origin(&self, request: &HttpRequest, operation: &Operation) -> Result<Origin, ApiError> {
         let mut mark = idempotency::build_retry_id(request.headers(), self.session, operation)?;
         let author = caller(request).author;
         if let Some(RetryId::Key(mark)) = &mut mark
@@ -415,9 +437,8 @@ pub(super) async fn authorize_and_write(
             Box::pin(authenticate(app, request, route)).await?;
         }
     }
-    let origin = options.build_origin(request, &operation)?;
-    app.gate.check_operation_access(&caller(request), &operation)?;
-    app.keyspace.write(operation, origin, options.timeout).await.map_err(|error| match error {
+    let send = |origin| app.keyspace.write(operation.clone(), origin, options.timeout);
+    options.authorize_and_send(app, request, &operation, send).await?.map_err(|error| match error {
         // Report this node's revision, so that the client can pass it as `min_revision` when it reads the key again.
         // The revision is recent enough, because this node has already applied the failed write. `ETag` cannot serve
         // this purpose, because a deleted key has no `ETag`.

@@ -23,7 +23,7 @@ use crate::http::error::ApiError;
 #[cfg(test)]
 use crate::http::openapi::{params, responses::*};
 use crate::http::query::{self, Query};
-use crate::http::{begin_long_wait, body, caller, cancel_on_disconnect, idempotency, response};
+use crate::http::{authorize, begin_long_wait, body, caller, cancel_on_disconnect, idempotency, response};
 
 /// Grant a lease.
 #[cfg_attr(test, utoipa::path(
@@ -44,11 +44,9 @@ pub(super) async fn grant_lease(
     let (GrantRequest { ttl }, _share) = body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
     // The digest leaves out the owner, because a retry may come from another address.
     let grant = Operation::Grant { id: None, ttl_ms: validate_ttl_ms(ttl.0)?, owner: Default::default() };
-    let origin = options.build_origin(request, &grant)?;
-    Ok(response::ok_json(&GrantResponse {
-        id: app.keyspace.grant_lease(None, ttl.0, caller(request).owner(), origin, options.timeout).await?,
-        ttl,
-    }))
+    let send = |origin| app.keyspace.grant_lease(None, ttl.0, caller(request).owner(), origin, options.timeout);
+    let id = options.authorize_and_send(app, request, &grant, send).await??;
+    Ok(response::ok_json(&GrantResponse { id, ttl }))
 }
 
 /// Renew a lease.
@@ -155,7 +153,7 @@ pub(super) async fn acquire_lock(
     if value.as_ref().is_some_and(|value| value.len() > app.limits.value_size) {
         return Err(ApiError::body_too_large(app.limits.value_size));
     }
-    let lock = authorize_lock(app, request, &name, Access::ReadWrite)?;
+    let lock = authorize_lock(app, request, &name, Access::ReadWrite).await?;
     if let LockLease::Given(id) = lease {
         app.gate.check_lease_access(&caller(request), Access::Write, vec![id], timeout).await?;
     }
@@ -201,8 +199,9 @@ pub(super) async fn get_lock_holder(
 ) -> Result<HttpResponse, ApiError> {
     let name = parse_lock_name(raw_name)?;
     let timeout = Query::parse_timeout_only(request)?;
-    let holder = app.keyspace.find_lock_holder(&authorize_lock(app, request, &name, Access::Read)?, timeout).await?;
-    authorize_lock(app, request, &name, Access::Read)?;
+    let lock = authorize_lock(app, request, &name, Access::Read).await?;
+    let holder = app.keyspace.find_lock_holder(&lock, timeout).await?;
+    authorize_lock(app, request, &name, Access::Read).await?;
     match holder {
         Some(holder) => Ok(holder_response(app, holder)),
         None => Err(ApiError::new(ErrorCode::NotFound, "no client holds this lock")),
@@ -233,7 +232,7 @@ pub(super) async fn release_lock(
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
     let token = token.ok_or_else(|| ApiError::bad_request("the query parameter `token` is missing"))?;
-    let lock = authorize_lock(app, request, &name, Access::ReadWrite)?;
+    let lock = authorize_lock(app, request, &name, Access::ReadWrite).await?;
     match app.keyspace.release_lock(&lock, token, &caller(request).author, timeout).await? {
         Some(revision) => Ok(response::ok_json(&DeleteResponse { key: name, revision, existed: true })),
         None => {
@@ -245,9 +244,15 @@ pub(super) async fn release_lock(
 }
 
 /// Returns the lock with this name if the client may access its keys.
-fn authorize_lock(app: &AppState, request: &HttpRequest, name: &Key, access: Access) -> Result<LockName, ApiError> {
+async fn authorize_lock(
+    app: &AppState,
+    request: &HttpRequest,
+    name: &Key,
+    access: Access,
+) -> Result<LockName, ApiError> {
     let lock = LockName::new(name);
-    app.gate.check_key_access(&caller(request), access, KeyspaceKind::Kv, || Keys::Prefix(lock.prefix.clone()))?;
+    let keys = || Keys::Prefix(lock.prefix.clone());
+    authorize(app, request, || app.gate.check_key_access(&caller(request), access, KeyspaceKind::Kv, keys)).await?;
     Ok(lock)
 }
 

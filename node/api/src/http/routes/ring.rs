@@ -9,6 +9,7 @@ use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use muster_api::error::ErrorCode;
 use muster_api::kv::Value;
+use muster_api::lease::{MAX_TTL, MIN_TTL};
 use muster_api::ring::{RingKeys, RingWriteResponse, Sibling, Siblings};
 use muster_api::users::{Access, KeyspaceKind};
 use muster_api::{Key, header as muster};
@@ -27,7 +28,7 @@ use crate::http::error::ApiError;
 #[cfg(test)]
 use crate::http::openapi::{params, responses::*};
 use crate::http::query::{Query, invalid_parameter};
-use crate::http::{body, caller, idempotency, response};
+use crate::http::{authorize, body, caller, idempotency, response};
 
 const CONTEXT: HeaderName = HeaderName::from_static(muster::CONTEXT);
 const SIBLINGS: HeaderName = HeaderName::from_static(muster::SIBLINGS);
@@ -54,7 +55,7 @@ pub(super) async fn get_ring_key(
     request: &HttpRequest,
     raw_key: &str,
 ) -> Result<HttpResponse, ApiError> {
-    let key = parse_and_authorize_key(app, request, raw_key, Access::Read)?;
+    let key = parse_and_authorize_key(app, request, raw_key, Access::Read).await?;
     let mut query = Query::parse(request.query_string())?;
     let wants_all = match query.take_text("siblings").as_deref() {
         None => false,
@@ -67,7 +68,7 @@ pub(super) async fn get_ring_key(
     let key = Bytes::from(key);
     let found =
         app.ring_queue.execute(&app.ring, RingRequest { key: key.clone(), change: None, consistency, timeout }).await?;
-    parse_and_authorize_key(app, request, raw_key, Access::Read)?;
+    parse_and_authorize_key(app, request, raw_key, Access::Read).await?;
     let versions = found.record.versions();
     let latest = found.record.newest_live_version();
     let is_shown = |version: &Version| wants_all || latest.is_some_and(|latest| latest.dot == version.dot);
@@ -100,11 +101,14 @@ pub(super) async fn get_ring_key(
 }
 
 fn build_json_siblings_response(versions: &[Version], context: String, now: u64) -> HttpResponse {
+    // Rounding and the clocks of other nodes must not yield a TTL that a write would refuse.
+    let time_left =
+        |expires: u64| timestamp_to_millis(expires.saturating_sub(now)).clamp(1, MAX_TTL.as_millis() as u64);
     let sibling = |version: &Version| Sibling {
         value: version.value.clone().map(Value),
         deleted: version.value.is_none(),
         content_type: version.metadata.content_type.clone(),
-        ttl_ms: version.metadata.expires.map(|expires| timestamp_to_millis(expires.saturating_sub(now))),
+        ttl_ms: version.metadata.expires.map(time_left),
     };
     response::ok_json(&Siblings { context, siblings: versions.iter().map(sibling).collect() })
 }
@@ -158,7 +162,7 @@ pub(super) async fn list_ring_keys(app: &AppState, request: &HttpRequest) -> Res
     let prefix: Bytes = query.take_ring_key("prefix")?.unwrap_or_default().into();
     let wanted = || muster_store::model::Keys::Prefix(prefix.clone());
     let allow = || app.gate.check_key_access(&caller(request), Access::Read, KeyspaceKind::Ring, wanted);
-    allow()?;
+    authorize(app, request, allow).await?;
     let after = query.take_ring_key("start_after")?.map(Bytes::from);
     let allows_partial = query.take_bool("partial")?;
     query.reject_unknown_parameters()?;
@@ -183,16 +187,15 @@ pub(super) async fn list_ring_keys(app: &AppState, request: &HttpRequest) -> Res
 }
 
 /// Parses the key in a path and checks that the client may access it.
-fn parse_and_authorize_key(
+async fn parse_and_authorize_key(
     app: &AppState,
     request: &HttpRequest,
     raw_key: &str,
     access: Access,
 ) -> Result<String, ApiError> {
     let key = Key::from_path(raw_key)?;
-    app.gate.check_key_access(&caller(request), access, KeyspaceKind::Ring, || {
-        muster_store::model::Keys::One(key.clone().into())
-    })?;
+    let keys = || muster_store::model::Keys::One(key.clone().into());
+    authorize(app, request, || app.gate.check_key_access(&caller(request), access, KeyspaceKind::Ring, keys)).await?;
     Ok(key.to_str()?.to_owned())
 }
 
@@ -221,16 +224,16 @@ pub(super) async fn put_ring_key(
     payload: Payload,
     raw_key: &str,
 ) -> Result<HttpResponse, ApiError> {
-    let key = parse_and_authorize_key(app, request, raw_key, Access::Write)?;
+    let key = parse_and_authorize_key(app, request, raw_key, Access::Write).await?;
     let content_type = parse_content_type_header(request)?;
     let mut query = Query::parse(request.query_string())?;
-    let ttl = query.take_duration("ttl")?.map(lease::validate_ttl_ms).transpose()?;
+    let ttl = query.take_duration("ttl")?.map(validate_ttl_ms).transpose()?;
     let mut options = parse_write_options(app, request, query, key.as_str())?;
     let began = tokio::time::Instant::now();
     // Keep the body's memory reservation (`_share`) until the write completes, because the bytes stay in memory until
     // then.
     let (value, _share) = body::read_request_body(app, request, payload, app.limits.value_size).await?;
-    parse_and_authorize_key(app, request, raw_key, Access::Write)?;
+    parse_and_authorize_key(app, request, raw_key, Access::Write).await?;
     let expires = match ttl {
         Some(ttl_ms) => Some(app.ring.compute_expiry_timestamp(ttl_ms, options.timeout).await?),
         None => None,
@@ -238,6 +241,12 @@ pub(super) async fn put_ring_key(
     // The client has stated the age before its upload, which may have been slow.
     options.sent_before = options.sent_before.map(|age| age.saturating_add(began.elapsed()));
     write_to_ring(app, key, Some(value), Metadata { content_type, expires }, options).await
+}
+
+/// Checks a `ttl`, and returns it in milliseconds. It may be shorter than a lease's, because a client that merges
+/// siblings writes back the time that they have left.
+fn validate_ttl_ms(ttl: Duration) -> Result<u64, ApiError> {
+    if !ttl.is_zero() && ttl < MIN_TTL { Ok(ttl.as_millis() as u64) } else { lease::validate_ttl_ms(ttl) }
 }
 
 /// Delete a key of the ring.
@@ -256,7 +265,7 @@ pub(super) async fn delete_ring_key(
     request: &HttpRequest,
     raw_key: &str,
 ) -> Result<HttpResponse, ApiError> {
-    let key = parse_and_authorize_key(app, request, raw_key, Access::Write)?;
+    let key = parse_and_authorize_key(app, request, raw_key, Access::Write).await?;
     let options = parse_write_options(app, request, Query::parse(request.query_string())?, key.as_str())?;
     write_to_ring(app, key, None, Metadata::default(), options).await
 }

@@ -7,6 +7,7 @@ use actix_web::http::header;
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
+use muster_api::key::MAX_STORED_KEY;
 use muster_api::kv::{IncrementResponse, Value};
 use muster_api::txn::{
     OperationResult, Relation, TxnResponse, {self as json},
@@ -15,8 +16,8 @@ use muster_api::{ErrorCode, Key};
 use muster_store::disk::reservation::Reservation;
 use muster_store::model::kv::transaction::TxnError;
 use muster_store::model::{
-    Compare, Field, Increment, Keys, Operation, PageQuery, Put, ReadError, Rejection, Step, StepResult, Txn, TxnResult,
-    WriteError,
+    Command, Compare, Field, Increment, Keys, Operation, Origin, PageQuery, Put, ReadError, Rejection, Step,
+    StepResult, Txn, TxnResult, WriteError,
 };
 use muster_store::state::Reader;
 use tokio::time::Instant;
@@ -24,7 +25,6 @@ use tokio::time::Instant;
 use super::kv::{self, WriteOptions};
 use super::lease;
 use crate::AppState;
-use crate::complexity;
 use crate::http::error::ApiError;
 #[cfg(test)]
 use crate::http::openapi::{params, responses::*};
@@ -32,6 +32,7 @@ use crate::http::query::{self, Query};
 use crate::http::{body, caller, response};
 use crate::reservation::{Encoding, ResponseReservation};
 use crate::state::WriteLimits;
+use crate::{complexity, denials};
 
 /// A page of a listing is never larger than this many of the largest values.
 const MAX_VALUES_PER_PAGE: usize = 4;
@@ -56,7 +57,10 @@ pub(super) async fn handle_txn(
     let mut query = Query::parse(request.query_string())?;
     let options = WriteOptions::take_from_query(&mut query)?;
     query.reject_unknown_parameters()?;
-    let longest = app.gate.request_size_limit(&caller(request), app.max_request_size() / 3 * 4);
+    // A client must be able to send back the largest value that it has read, with conditions on its key. As `text`, a
+    // value may double in size.
+    let max_data = app.max_request_size() + 8 * MAX_STORED_KEY;
+    let longest = denials::write_size_limit(app, &caller(request), 2 * max_data, options.timeout).await?;
     let (body, _share) = body::read_text(app, request, payload, longest).await?;
     let limits = app.txn_limits();
     if complexity::count_json_elements(&body) > limits.max_flat_json_elements() {
@@ -66,6 +70,10 @@ pub(super) async fn handle_txn(
     // command that should have produced it failed.
     let given = body::parse_json(&body)?;
     let txn = Arc::new(validate_txn(given, limits)?);
+    let max_json = app.max_request_size() / 3 * 4;
+    if body.len() > max_json && Command::Kv(Operation::Txn(txn.clone())).size() > max_data {
+        return Err(ApiError::body_too_large(max_json));
+    }
     check_prefix_count(&txn, app.etcd_limits.txn_operations)?;
     let reservation = ResponseReservation::new(app, request.peer_addr(), Encoding::Json);
     reservation.reserve(txn.then.len().max(txn.otherwise.len()) * WRITE_RESULT_BYTES)?;
@@ -159,16 +167,18 @@ async fn authorize_and_run(
     needs_preview: bool,
 ) -> Result<TxnResult, ApiError> {
     let operation = Operation::Txn(txn.clone());
-    app.gate.check_operation_access(&caller(request), &operation)?;
-    let origin = options.build_origin(request, &operation)?;
-    let mut timeout = options.timeout;
-    if needs_preview {
-        let (own, deadline) = (txn.clone(), Instant::now() + timeout);
-        let read = move |reader: &Reader| reader.read_txn_results(&own, reader.preview_txn(&own)?).map(drop);
-        Box::pin(app.keyspace.check_txn_results_fit(&origin, deadline, read)).await?;
-        timeout = deadline.saturating_duration_since(Instant::now());
-    }
-    let done = app.keyspace.run_txn(txn.clone(), origin, timeout).await;
+    let timeout = options.timeout;
+    let send = |origin: Origin| async move {
+        let mut timeout = timeout;
+        if needs_preview {
+            let (own, deadline) = (txn.clone(), Instant::now() + timeout);
+            let read = move |reader: &Reader| reader.read_txn_results(&own, reader.preview_txn(&own)?).map(drop);
+            Box::pin(app.keyspace.check_txn_results_fit(&origin, deadline, read)).await?;
+            timeout = deadline.saturating_duration_since(Instant::now());
+        }
+        app.keyspace.run_txn(txn.clone(), origin, timeout).await
+    };
+    let done = options.authorize_and_send(app, request, &operation, send).await?;
     let done = done.map_err(|error| to_api_error(txn, error))?;
     if txn.is_read_only() {
         app.gate.check_operation_access(&caller(request), &operation)?;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
+use muster_api::key::MAX_STORED_KEY;
 use muster_api::quantity::Span;
 use muster_api::users::{
     Change, ROOT, Scope, Token, TokenRequest, {self as json},
@@ -26,7 +27,7 @@ const DEFAULT_TTL: Duration = Duration::from_secs(12 * 3_600);
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// The body size limit for `POST /users`. It is enough for a permission with two maximum-length keys, however they are
 /// escaped.
-const MAX_CHANGE_BYTES: usize = 16 << 10;
+const MAX_CHANGE_BYTES: usize = 13 * MAX_STORED_KEY;
 
 /// The response to `POST /users`.
 #[derive(Serialize)]
@@ -176,7 +177,7 @@ pub(super) async fn handle_login(
 fn scope_to_keys(scope: Scope) -> Result<Keys, ApiError> {
     let bound = |name, key| query::validate_key_bound(name, key).map(Into::into);
     Ok(match scope {
-        Scope::Key(key) => Keys::One(Key::new(key)?.into()),
+        Scope::Key(key) => Keys::One(Key::stored(key)?.into()),
         Scope::Prefix(prefix) => Keys::Prefix(bound("prefix", prefix)?),
         Scope::Range { start, end } => {
             Keys::Range { start: bound("start", start)?, end: end.map(|end| bound("end", end)).transpose()? }

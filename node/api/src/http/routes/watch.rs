@@ -47,7 +47,7 @@ use crate::http::error::ApiError;
 #[cfg(test)]
 use crate::http::openapi::{params, responses::*};
 use crate::http::query::{self, Query};
-use crate::http::{begin_long_wait, caller, response};
+use crate::http::{authorize, begin_long_wait, caller, response};
 use crate::limits::WatchPermit;
 use crate::{reservation, streams};
 
@@ -148,7 +148,7 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     let began = Instant::now();
     let permit = kv::acquire_revision_wait_permit(app, request, freshness)?;
     let caller = caller(request);
-    app.gate.check_read_access(&caller, &keys)?;
+    authorize(app, request, || app.gate.check_read_access(&caller, &keys)).await?;
     let watch_permit = app.load_limits.admit_watch(caller.address, &keys);
     let watch_permit = watch_permit.map_err(|message| ApiError::new(ErrorCode::Overloaded, message))?;
     let watcher = app.keyspace.watch(keys, from, freshness, timeout).await;
@@ -244,7 +244,7 @@ async fn find_resumable_revision(
 
 fn take_watched_keys(query: &mut Query<'_>) -> Result<Keys, ApiError> {
     match (query.take_key("key")?, query.take_key("prefix")?, query.take_key("start")?, query.take_key("end")?) {
-        (Some(key), None, None, None) => Ok(Keys::One(Key::new(key)?.into())),
+        (Some(key), None, None, None) => Ok(Keys::One(Key::stored(key)?.into())),
         (None, prefix, None, None) => Ok(Keys::Prefix(prefix.unwrap_or_default().into())),
         (None, None, start, end) => match (start.unwrap_or_default(), end) {
             (start, Some(end)) if end <= start => {
