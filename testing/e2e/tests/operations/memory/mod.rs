@@ -1,6 +1,7 @@
 //! The memory of an idle node, and of a node whose clients fill its budgets under the smallest supported limit.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
+mod catching_up;
 mod loads;
 
 use std::fs;
