@@ -51,6 +51,15 @@ async fn the_first_screen_shows_dead_nodes_and_a_lost_majority() {
     browser.shows(".finding", "1 of 3 voters are up");
     browser.shows(".stats", "No leader");
     browser.fits("no-majority", ".finding");
+    browser.evaluate("location.hash = '#/keys?keyspace=ring'");
+    browser.shows("span", "Part of the ring is unavailable");
+    browser.evaluate("location.hash = '#/deleted'");
+    browser.shows("small", "The history has no deleted keys here");
+    browser.shows("#stale:not([hidden])", "may be stale");
+    browser.click("Watch");
+    browser.shows("p", "changes may be missing");
+    browser.click("Health");
+    browser.shows(".stats", "No leader");
 
     cluster.nodes[0].kill();
     browser.shows("#notice", "This node is not responding. The data is from");
@@ -108,6 +117,7 @@ async fn keys_are_browsed_compared_and_changed() {
     for value in ["apples", "pears"] {
         client.ring().put("carts/1", value).context(&RingContext::empty()).await.unwrap();
     }
+    client.ring().delete("carts/1").context(&RingContext::empty()).await.unwrap();
     browser.open(&cluster.nodes[0].url("/#/keys?keyspace=ring"));
     browser.click("Calculate sizes");
     browser.shows("tr", "carts/\t1\t18 B");
