@@ -188,13 +188,19 @@ pub fn trim_credential(text: &str, source: Source) -> &str {
 /// Reads a file that holds a password or a token.
 ///
 /// # Errors
-/// Also unless the file has exactly one line.
+/// Also if the first line is empty, or a later line is not blank.
 pub fn read_credential_file(path: &Path) -> io::Result<String> {
-    match text::without_final_newline(&text::read_file(path, text::MAX_SETTINGS_BYTES)?) {
-        "" => Err(io::Error::other("it is empty")),
-        line if line.contains('\0') => Err(io::Error::other("it contains a NUL byte; save the text as UTF-8")),
-        lines if lines.contains('\n') => Err(io::Error::other("it has more than one line")),
-        line => Ok(line.to_owned()),
+    let text = text::read_file(path, text::MAX_SETTINGS_BYTES)?;
+    let mut lines = text.lines();
+    let first = lines.next().unwrap_or_default();
+    if text.contains('\0') {
+        Err(io::Error::other("it contains a NUL byte; save the text as UTF-8"))
+    } else if lines.any(|line| !line.trim().is_empty()) {
+        Err(io::Error::other("it has more than one line"))
+    } else if first.is_empty() {
+        Err(io::Error::other("it is empty"))
+    } else {
+        Ok(first.to_owned())
     }
 }
 

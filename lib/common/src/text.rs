@@ -10,7 +10,7 @@ use std::path::Path;
 use encoding_rs::{DecoderResult, UTF_8};
 use muster_api::quantity::Size;
 
-/// The limit for values, templates and bundles of certificates. No node accepts a larger value.
+/// The limit for values and templates. No node accepts a larger value.
 pub const MAX_CONTENT_BYTES: u64 = 16 << 20;
 /// The limit for files of settings, secrets and passwords. Parsed TOML takes up to a hundred times its size.
 pub const MAX_SETTINGS_BYTES: u64 = 256 << 10;

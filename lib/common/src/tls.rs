@@ -15,6 +15,8 @@ use rustls::sign::CertifiedKey;
 
 use crate::text;
 
+/// The limit for a PEM file, and for any file that is checked for changes. A bundle of all public CAs has about 220 KiB.
+const MAX_PEM_BYTES: u64 = 4 << 20;
 /// How often the files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a check of the files may take before it counts as hanging.
@@ -122,8 +124,8 @@ impl Source {
     /// When the file cannot be read, or is not text.
     pub fn read(&self) -> Result<Vec<u8>, FileError> {
         let text = match self {
-            Self::File(path) => text::read_file(path, text::MAX_CONTENT_BYTES),
-            Self::Memory(content) => text::read(&content[..], text::MAX_CONTENT_BYTES),
+            Self::File(path) => text::read_file(path, MAX_PEM_BYTES),
+            Self::Memory(content) => text::read(&content[..], MAX_PEM_BYTES),
         };
         let text = text.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => self.file_error(format!("{error}, or convert DER or PKCS #12 to PEM")),
@@ -270,7 +272,7 @@ fn reload_on_change<T>(
 /// Returns the content of each of `paths`, or `None` for a path that is not a readable regular file. Pipes are skipped,
 /// because they can be read only once and may block.
 fn read_regular_files(paths: &[PathBuf]) -> Vec<Option<Vec<u8>>> {
-    let read = |path: &Path| text::read_bytes(File::open(path)?, text::MAX_CONTENT_BYTES);
+    let read = |path: &Path| text::read_bytes(File::open(path)?, MAX_PEM_BYTES);
     paths.iter().map(|path| if path.is_file() { read(path).ok() } else { None }).collect()
 }
 
@@ -360,7 +362,7 @@ mod tests {
         for (source, expected) in [
             (Source::memory(FIRST.replace('\n', "\\n")), "line breaks are written as"),
             (Source::memory(*b"\x30\x82\x01\x0a"), "DER"),
-            (Source::file("/dev/zero"), "larger than 16MiB"),
+            (Source::file("/dev/zero"), "larger than 4MiB"),
         ] {
             let error = read_certificates(&source).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");

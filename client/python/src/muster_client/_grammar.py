@@ -42,7 +42,7 @@ SETTINGS: dict[str, Kind] = {
     "token-file": "path",
 }
 
-MAX_PEM_BYTES = 16 << 20
+MAX_PEM_BYTES = 4 << 20
 _MAX_FILE_BYTES = 256 << 10
 # The parser's time and memory are quadratic in the number of parts of a dotted key.
 _MAX_DOTS = 2000
@@ -139,14 +139,15 @@ def decode(content: bytes) -> str:
 
 def read_credential_file(path: str) -> str:
     """Reads a file that holds a password or a token."""
-    text = _remove_final_newline(read_text(path))
-    if not text:
-        raise InvalidArgumentError(f"cannot use {path}: it is empty")
+    text = read_text(path)
+    first, *later = re.split(r"\r?\n", text)
     if "\0" in text:
         raise InvalidArgumentError(f"cannot use {path}: it contains a NUL byte; save the text as UTF-8")
-    if "\n" in text:
+    if any(line.strip() for line in later):
         raise InvalidArgumentError(f"cannot use {path}: it has more than one line")
-    return text
+    if not first:
+        raise InvalidArgumentError(f"cannot use {path}: it is empty")
+    return first
 
 
 def _remove_final_newline(text: str) -> str:
