@@ -56,8 +56,8 @@ impl Sites {
         let first_id = eventually("a cluster", LATER, async || all.status(0).await.cluster_id).await;
         let this = Self { all, registries, archive, first_id };
         this.cli(0, "wait safe-to-stop").await.exits(0);
-        this.cli(0, "ring put db old").await.exits(0);
         write(&this.all, 0, "first").await;
+        this.cli(0, "ring put db old").await.exits(0);
         this.cli(0, "put db old").await.exits(0);
         for node in B {
             this.cli(node, "wait key=db=old").await.exits(0);
@@ -71,8 +71,8 @@ impl Sites {
         muster(&[&["-e", &self.all.endpoint(node)], &Vec::from_iter(command.split(' '))[..]].concat()).await
     }
 
-    /// Runs a command of the guide, in which `node` stands for `DIR`, `NAME` and the endpoints.
-    async fn attempt(&self, node: usize, command: &str) -> CommandOutput {
+    /// Runs a command of the guide, in which `node` stands for `DIR`, `NAME` and the endpoints. It must succeed.
+    async fn follow(&self, node: usize, command: &str) -> String {
         assert!(
             GUIDE.lines().any(|line| line.trim().split(" > ").next() == Some(command)),
             "not in the guide: {command}"
@@ -90,12 +90,7 @@ impl Sites {
             }
             word => word.to_owned(),
         }));
-        run(&words[0], &Vec::from_iter(words[1..].iter().map(String::as_str)), b"").await
-    }
-
-    /// Like [`Self::attempt`], for a command that must succeed.
-    async fn follow(&self, node: usize, command: &str) -> String {
-        self.attempt(node, command).await.exits(0).out
+        run(&words[0], &Vec::from_iter(words[1..].iter().map(String::as_str)), b"").await.exits(0).out
     }
 
     /// Runs the guide's temporary node on `dir`, and returns its exports of `/kv` and of the ring.
@@ -176,14 +171,6 @@ impl Sites {
             self.all.status(leader).await.archive.filter(|it| it.lag_ms == Some(0))
         })
         .await;
-    }
-
-    async fn node_with_longest_log(&self) -> usize {
-        let mut ends = Vec::new();
-        for node in A {
-            ends.push((self.all.status(node).await.last_log_index, node));
-        }
-        ends.into_iter().max().unwrap().1
     }
 
     fn cut_power_in_a(&mut self) {
@@ -315,7 +302,7 @@ async fn a_site_fails_over_returns_with_its_own_writes_and_takes_the_votes_back(
     ])
     .await;
     assert!(stale.exits(0).out.contains(&it.first_id.to_string()));
-    it.copy_missing_keys(it.node_with_longest_log().await, "only-in-a", false).await;
+    it.copy_missing_keys(0, "only-in-a", false).await;
     // One owner may have missed a write, so the ring waits for a second one.
     it.rejoin(0).await;
     eventually("the first disk is back", LATER, async || {
@@ -408,9 +395,9 @@ async fn the_ring_comes_back_from_the_archive_and_the_last_writes_from_the_fence
     // A returns after all.
     it.boot_a().await;
     it.wait_until_fenced(successor).await;
-    let refused = it.attempt(followers[0], "muster backup --stale --endpoint NODE_IN_A site-a.backup").await;
-    assert!(refused.exits(UNAVAILABLE).err.contains(&format!("n{leader} has a longer log")));
-    it.copy_missing_keys(leader, "last/", true).await;
+    let refused = it.all.http.get(it.all.nodes[followers[0]].url("/backup")).query("stale", true).expect(503).await;
+    assert!(refused.text().contains(&format!("n{leader} has a longer log")), "{}", refused.text());
+    it.copy_missing_keys(followers[0], "last/", true).await;
     it.wait_until_served(B.start, "last").await;
     for key in ["acknowledged", "in-doubt"] {
         assert_eq!(it.cli(B.start, &format!("get last/{key}")).await.exits(0).out, "x");
@@ -441,7 +428,7 @@ async fn a_site_without_replicas_restores_the_archive_and_resumes_it_after_the_r
     it.registries[1].process.resume();
     it.wait_until_fenced(successor).await;
 
-    it.copy_missing_keys(it.node_with_longest_log().await, "only-in-a", true).await;
+    it.copy_missing_keys(0, "only-in-a", true).await;
     it.wait_until_served(B.start, "only-in-a").await;
     it.wait_until_doctor_says(B.start, "has written there since").await;
     it.follow(B.start, "muster archive resume --endpoint NODE_IN_B").await;
