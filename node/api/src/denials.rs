@@ -49,7 +49,7 @@ pub(crate) async fn identify(
     // anonymous, and would be denied when it is applied.
     if credentials.is_some_and(|credentials| !credentials.is_empty())
         && !gate.is_auth_enabled()
-        && app.keyspace.is_auth_data_current()
+        && app.keyspace.leader().is_some()
         && timeout().is_some()
     {
         Box::pin(gate.wait_briefly_for_user_changes()).await;

@@ -31,7 +31,7 @@ use std::time::Duration;
 use actix_web::http::header::{AUTHORIZATION, HeaderValue};
 use actix_web::http::{Method, StatusCode};
 use actix_web::web::Payload;
-use actix_web::{HttpMessage, HttpRequest, HttpResponse};
+use actix_web::{FromRequest, HttpMessage, HttpRequest, HttpResponse};
 use error::ApiError;
 use muster_api::ErrorCode;
 use muster_api::kv::Consistency;
@@ -233,11 +233,18 @@ async fn admit_and_handle(
         Route::Key if is_read_request(request) => kv::get_key(app, request, at.variable_part).await,
         route => route.call(app, request, payload, at.variable_part).await,
     };
-    // Clients take 401 as final, so a request that only needs a new login gets an error that they retry.
+    // Clients take 401 as final, so a request that only needs a new login is repeated. If it has used up its body or a
+    // part of its wait, the client has to do that.
     if has_credentials
         && response.as_ref().is_err_and(|error| error.status() == StatusCode::UNAUTHORIZED)
         && Box::pin(log_in_again(app, request)).await
     {
+        if is_read_request(request)
+            && !is_blocking_read(request)
+            && let Ok(no_body) = Payload::extract(request).await
+        {
+            return at.route.call(app, request, no_body, at.variable_part).await;
+        }
         return Err(ReadError::NotReady("the users have changed during the request; try again".to_owned()).into());
     }
     // A new node serves status reads without authentication, because it has not replicated the users and roles yet. If

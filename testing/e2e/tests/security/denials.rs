@@ -164,8 +164,8 @@ async fn a_node_without_a_leader_denies_only_local_reads() {
     let follower = &scene.cluster.nodes[scene.follower];
     follower.process.resume();
     for (path, credentials, status) in [
-        ("/kv/k?timeout=50ms", &*token, 503),
-        ("/kv/k?timeout=50ms", "", 503),
+        ("/kv/k?consistency=linearizable&timeout=50ms", &*token, 503),
+        ("/kv/k?consistency=linearizable&timeout=50ms", "", 503),
         ("/watch?key=k&timeout=50ms", &token, 503),
         ("/d/k?timeout=50ms", &token, 503),
         ("/kv/k?consistency=local", &token, 403),
