@@ -20,8 +20,8 @@ const KEPT_SAVES: usize = 2;
 const MIN_INTERVAL: Duration = Duration::from_secs(if cfg!(simulated) { 1 } else { 60 });
 /// The default interval is at least this many times as long as a scan takes.
 const INTERVAL_PER_SCAN: u32 = 100;
-/// Even an empty ring may take this long, in round trips that cost the nodes nothing.
-const SCAN_LATENCY: Duration = Duration::from_secs(1);
+/// The scan of a ring up to this size mostly waits for round trips, so its duration says nothing about its cost.
+const SMALL_RING_BYTES: u64 = 1 << 20;
 /// 10 GB a day.
 const MAX_BYTES_PER_SECOND: u64 = 10_000_000_000 / 86_400;
 
@@ -35,7 +35,7 @@ pub(crate) struct RingDetails {
     pub(crate) times: BTreeMap<UploadId, Duration>,
     /// The age up to which the newest copy is on schedule, or `None` if the ring is unused, or 5.0 is the writer.
     pub(crate) interval: Option<Duration>,
-    /// The size of the last scan before compression.
+    /// The size of the last scan before compression, including the tombstones that it has skipped.
     bytes: u64,
     /// How long the last two scans took, with their uploads.
     durations: [Duration; 2],
@@ -61,7 +61,10 @@ impl RingDetails {
 
     /// Returns the time between two saves that a ring of this size can afford.
     pub(crate) fn default_interval(&self) -> Duration {
-        let by_time = self.scan_duration().saturating_sub(SCAN_LATENCY).saturating_mul(INTERVAL_PER_SCAN);
+        if self.bytes <= SMALL_RING_BYTES {
+            return MIN_INTERVAL;
+        }
+        let by_time = self.scan_duration().saturating_mul(INTERVAL_PER_SCAN);
         MIN_INTERVAL.max(by_time).max(Duration::from_secs(self.bytes.div_ceil(MAX_BYTES_PER_SECOND)))
     }
 
@@ -128,12 +131,12 @@ mod tests {
     fn a_larger_ring_is_saved_less_often() {
         for (case, bytes, scans_ms, seconds) in [
             ("empty", 0, &[][..], 60),
-            ("small, in a distant bucket", 100_000, &[1_200, 1_500], 60),
+            ("small, with distant owners", 100_000, &[7_000, 8_000], 60),
             ("6 MB", 6_000_000, &[300, 300], 60),
             ("100 MB", 100_000_000, &[3_000, 3_000], 865),
             ("1 GB, before its second scan", 1_000_000_000, &[30_000], 8_641),
-            ("slow to scan", 1_000_000, &[31_000, 40_000], 3_000),
-            ("delayed by one outage", 100_000, &[200, 100_000], 60),
+            ("slow to scan", 2_000_000, &[30_000, 40_000], 3_000),
+            ("delayed by one outage", 2_000_000, &[200, 100_000], 60),
         ] {
             let mut ring = RingDetails::default();
             scans_ms.iter().for_each(|ms| ring.record_scan(bytes, Duration::from_millis(*ms)));

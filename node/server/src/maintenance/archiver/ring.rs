@@ -192,7 +192,10 @@ impl Uploader<'_> {
         let fingerprint = self.archiver.ring.fetch_fingerprint().await;
         let mut scan = self.archiver.ring.start_scan(allow_stale).await?;
         let mut pending = Vec::new();
+        let mut tombstone_bytes = 0;
         while let Some(page) = scan.next_page().await? {
+            let tombstones = page.iter().filter(|(_, record)| record.is_deleted());
+            tombstone_bytes += tombstones.map(|(key, record)| (key.len() + record.size()) as u64).sum::<u64>();
             for record in page.into_iter().filter_map(|(key, record)| to_backup_record(key, record)) {
                 append_frame(&Some(record), &mut pending)?;
                 target.ring_keys += 1;
@@ -207,7 +210,8 @@ impl Uploader<'_> {
         if target.is_ring_stale {
             return Ok(UploadedRing::default());
         }
-        Ok(UploadedRing { time: Some(time), fingerprint, cost: Some((target.bytes - bytes_before, began.elapsed())) })
+        let bytes = target.bytes - bytes_before + tombstone_bytes;
+        Ok(UploadedRing { time: Some(time), fingerprint, cost: Some((bytes, began.elapsed())) })
     }
 
     /// Completes the entry of a copy that was just added to `manifest`.

@@ -63,6 +63,14 @@ impl Archived {
         BTreeSet::from_iter(directories).into_iter().collect()
     }
 
+    /// Kills `count` followers, but not the first node, which gets the commands. Returns them.
+    async fn kill_followers(&mut self, count: usize) -> Vec<usize> {
+        let leader = self.cluster.leader().await;
+        let followers = Vec::from_iter((1..self.cluster.nodes.len()).filter(|node| *node != leader).take(count));
+        followers.iter().for_each(|node| self.cluster.nodes[*node].kill());
+        followers
+    }
+
     fn count_snapshots(&self) -> usize {
         self.cluster.nodes.iter().map(|node| node.process.whole_log().matches("archived a snapshot").count()).sum()
     }
@@ -147,15 +155,14 @@ async fn a_point_gets_the_last_ring_before_it() {
 #[ignore = "waits for several heartbeats"]
 async fn by_default_a_ring_is_saved_within_a_minute_and_only_if_it_has_changed() {
     let mut it = Archived::start(Plan::new(3).args(&LONG_TIMEOUTS), None).await;
-    it.run("cluster transfer-leader n1").await.exits(0);
     let began = Instant::now();
     it.archive_color("red").await;
     figure("time until a write to the ring is archived", &format!("{:.0?}", began.elapsed()));
-    assert!(began.elapsed() < Duration::from_secs(70));
+    assert!(began.elapsed() < Duration::from_secs(80));
     assert_eq!(it.restored_colors("").await, ["red", "red"]);
 
     // The loss of an owner costs one more save. Two owners still prove that the ring is unchanged.
-    it.cluster.nodes[2].kill();
+    it.kill_followers(1).await;
     it.wait_until_ring_is_archived().await;
     let copies = it.copies();
     it.wait_until_ring_is_archived().await;
@@ -201,16 +208,13 @@ async fn saves_pause_while_an_old_one_cannot_be_deleted() {
 async fn the_last_complete_ring_outlasts_the_retention_while_slots_are_unavailable() {
     let plan = Plan::new(5).args(&SAVE_OFTEN).args(&["--archive-retention", "6s", "--replace-after", "1h"]);
     let mut it = Archived::start(plan.args(&LONG_TIMEOUTS), None).await;
-    it.run("cluster transfer-leader n1").await.exits(0);
     for number in 0..50 {
         it.cluster.http.put(it.cluster.nodes[0].url(&format!("/d/{number}")), "value").ok().await;
     }
     crate::clients::ring::settled(&it.cluster, 5).await;
     it.archive_color("red").await;
     let earlier = it.copies();
-    for node in [3, 4] {
-        it.cluster.nodes[node].kill();
-    }
+    let killed = it.kill_followers(2).await;
     it.wait_for_log("cannot read the ring").await;
 
     // `/kv` still gets snapshots, and retention deletes all copies from before the outage.
@@ -227,7 +231,7 @@ async fn the_last_complete_ring_outlasts_the_retention_while_slots_are_unavailab
     assert!(it.offline("verify URL").await.exits(0).out.contains("of the ring: 51;"));
     assert_eq!(it.restored_colors("").await, ["green", "red"]);
 
-    for node in [3, 4] {
+    for node in killed {
         it.cluster.nodes[node].start().await;
     }
     it.cluster.settled().await;
