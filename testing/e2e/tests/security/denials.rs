@@ -156,6 +156,37 @@ async fn a_follower_knows_at_once_whether_authentication_is_enabled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_write_during_which_authentication_is_enabled_is_applied_once() {
+    let scene = Scene::start(3).await;
+    let follower = &scene.cluster.nodes[scene.follower];
+    let session = format!("?session={:032x}-1-1", 7);
+    for (key, retry_id, query) in [("a", "Idempotency-Key: a\r\n", ""), ("b", "", session.as_str())] {
+        let txn = json!({"then": [{"increment": {"key": key}}]});
+        let body = txn.to_string();
+        scene.change(json!({"enable": false})).await;
+
+        // The follower admits the request as anonymous, and proposes it before it hears of the next change.
+        let headers = format!("Host: localhost\r\nAuthorization: {ROOT}\r\n{retry_id}Content-Length: {}", body.len());
+        let mut stream = TcpStream::connect(follower.http()).unwrap();
+        stream.set_read_timeout(Some(SOON)).unwrap();
+        stream.write_all(format!("POST /txn{query} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).unwrap();
+        scene.pause_follower().await;
+        scene.change(json!({"enable": true})).await;
+        stream.write_all(body.as_bytes()).unwrap();
+        follower.process.resume();
+        stream.read_exact(&mut [0]).unwrap();
+
+        let mut retry = scene.http().post(scene.at_leader(&format!("/txn{query}")), &txn);
+        if query.is_empty() {
+            retry = retry.header("Idempotency-Key", key);
+        }
+        retry.header("Authorization", scene.token(ROOT).await).ok().await;
+        let sum = scene.http().get(scene.at_leader(&format!("/kv/{key}"))).header("Authorization", ROOT);
+        assert_eq!(sum.ok().await.text(), "1");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_leader_denies_only_local_reads() {
     let mut scene = Scene::start(2).await;
     let token = scene.token(ANN).await;

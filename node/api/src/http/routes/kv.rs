@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::{Route, lease};
 use crate::AppState;
 use crate::audit;
+use crate::gate::PrivilegeLevel;
 use crate::http::condition::{self, PreconditionResult, ReadPreconditions};
 use crate::http::error::ApiError;
 #[cfg(test)]
@@ -398,14 +399,23 @@ impl WriteOptions {
     ) -> Result<Result<T, WriteError>, ApiError> {
         authorize(app, request, || app.gate.check_operation_access(&caller(request), operation)).await?;
         let result = send(self.build_origin(request, operation)?).await;
+        let Err(WriteError::Rejected(Rejection::Denied(AccessError::Anonymous | AccessError::Unproven))) = result
+        else {
+            return Ok(result);
+        };
+
         // The login has ended before the write was applied. The client cannot just retry, because replicas remember the
-        // denial under its retry id.
-        if let Err(WriteError::Rejected(Rejection::Denied(AccessError::Anonymous | AccessError::Unproven))) = result
-            && Box::pin(log_in_again(app, request)).await
-        {
-            return Ok(Box::pin(send(self.build_origin(request, operation)?.for_second_attempt("login"))).await);
+        // denial under its retry id. So a retry gets here too, although its login is valid.
+        let denied_id = self.build_origin(request, operation)?.mark;
+        let is_logged_in = Box::pin(log_in_again(app, request)).await
+            || app.gate.check_privilege(&caller(request), PrivilegeLevel::User).is_ok();
+        if !is_logged_in {
+            return Ok(result);
         }
-        Ok(result)
+        // An idempotency key changes if the client was anonymous. Its retries will have the new one, so that must stay.
+        let origin = self.build_origin(request, operation)?;
+        let origin = if origin.mark == denied_id { origin.for_second_attempt("login") } else { origin };
+        Ok(Box::pin(send(origin)).await)
     }
 
     /// Returns the write's author, and the identifier by which retries of the write are recognized.

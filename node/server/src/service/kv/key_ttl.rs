@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use muster_api::txn::Relation;
 use muster_store::model::{
-    Command, Compare, Condition, Field, Freshness, Keys, Lifetime, MAX_VALUE, Operation, Origin, Outcome, Put,
-    Rejection, Step, Txn, WriteError,
+    AccessError, Command, Compare, Condition, Field, Freshness, Keys, Lifetime, MAX_VALUE, Operation, Origin, Outcome,
+    Put, Rejection, Step, Txn, WriteError,
 };
 use tokio::time::Instant;
 
@@ -69,7 +69,7 @@ impl Keyspace {
                 Some(Outcome::Txn { revision, path: original_path(txn, &mut path.into_iter()), numbers })
             }
             // The new conditions need a read permission, which the original write did not.
-            (Outcome::Rejected(Rejection::Denied(_)), _) => None,
+            (Outcome::Rejected(Rejection::Denied(AccessError::Keys)), _) => None,
             (outcome, _) => Some(outcome),
         })
     }
