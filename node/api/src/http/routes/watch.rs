@@ -297,8 +297,10 @@ async fn long_poll_events(
                 };
                 let confirmed = app.keyspace.ensure_linearizable(Instant::now() + timeout).await;
                 confirmed.map_err(|error| ApiError::failed_read(app, Freshness::LINEARIZABLE, error))?;
-                // Read the events that this node has just caught up with.
+                // Read the events that this node has just caught up with. That takes a new watcher, because an idle one
+                // is not woken if they are all of other keys.
                 latest = app.keyspace.revision();
+                watcher = watcher.new_watcher_from_revision(watcher.delivered_revision() + 1);
                 until = Instant::now();
                 continue;
             }
