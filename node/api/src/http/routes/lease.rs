@@ -24,6 +24,7 @@ use crate::http::error::ApiError;
 use crate::http::openapi::{params, responses::*};
 use crate::http::query::{self, Query};
 use crate::http::{authorize, begin_long_wait, body, caller, cancel_on_disconnect, idempotency, response};
+use crate::reservation::{Encoding, ResponseReservation};
 
 /// Grant a lease.
 #[cfg_attr(test, utoipa::path(
@@ -82,7 +83,9 @@ pub(super) async fn get_lease(app: &AppState, request: &HttpRequest, raw_id: &st
     let after = query.take_key("start_after")?;
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
-    let (time, keys) = app.keyspace.fetch_lease_with_keys(id, after.map(Into::into), MAX_PAGE + 1, timeout).await?;
+    let reservation = ResponseReservation::new(app, request.peer_addr(), Encoding::Json);
+    let read = app.keyspace.fetch_lease_with_keys(id, after.map(Into::into), MAX_PAGE + 1, timeout);
+    let (time, keys) = reservation.scope(read).await?;
     app.gate.check_lease_access(&caller(request), Access::Read, vec![id], timeout).await?;
     // Also check the keys that will be returned. `check_lease_access` reads the lease's keys a second time, so it
     // misses any key that was detached after the first read.
@@ -91,8 +94,7 @@ pub(super) async fn get_lease(app: &AppState, request: &HttpRequest, raw_id: &st
     let keys: Vec<Key> = keys.into_iter().take(MAX_PAGE).map(Into::into).collect();
     let next = if more { keys.last().cloned() } else { None };
     let remaining_ms = time.remaining.as_millis() as u64;
-    let response = response::ok_json(&LeaseInfo { id, ttl: Span(time.ttl), remaining_ms, keys, next });
-    Ok(response::charge_to_memory_budget(response, request, &app.response_budget)?)
+    Ok(response::reserved_json(&LeaseInfo { id, ttl: Span(time.ttl), remaining_ms, keys, next }, &reservation)?)
 }
 
 /// Revoke a lease and delete its keys.
