@@ -212,11 +212,12 @@ async fn admit_and_handle(
     admission::admit_call(app, class, peer.as_deref(), authorization_header(request), || Query::peek_timeout(request))
         .await?;
     // While authentication is disabled, don't identify the caller of an ordinary call without credentials.
-    // Administrative calls always identify the caller, for the audit log.
+    // Administrative calls always identify the caller, for the audit log. With credentials, that costs a round trip to
+    // the leader, for which renewals and the ring must not wait.
     let has_credentials = level != PrivilegeLevel::Anyone && authorization_header(request).is_some();
     if level == PrivilegeLevel::Root
         || at.route == Route::Users
-        || has_credentials
+        || (has_credentials && !matches!(at.route, Route::Renew | Route::RingKey | Route::RingKeys))
         || (level == PrivilegeLevel::User && (app.gate.is_auth_enabled() || app.gate.has_secret()))
     {
         Box::pin(authenticate(app, request, at.route)).await?;
