@@ -194,7 +194,7 @@ impl Uploader<'_> {
         let mut pending = Vec::new();
         let mut tombstone_bytes = 0;
         while let Some(page) = scan.next_page().await? {
-            let tombstones = page.iter().filter(|(_, record)| record.is_deleted());
+            let tombstones = page.iter().filter(|(_, record)| !record.has_live_value());
             tombstone_bytes += tombstones.map(|(key, record)| (key.len() + record.size()) as u64).sum::<u64>();
             for record in page.into_iter().filter_map(|(key, record)| to_backup_record(key, record)) {
                 append_frame(&Some(record), &mut pending)?;
