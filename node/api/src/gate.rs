@@ -440,9 +440,13 @@ impl AuthGate {
         if caller.rights(&self.users())? == Rights::All {
             return Ok(());
         }
+        let (users, author) = (self.users.clone(), caller.author.clone());
+        let check = move |keys: &[Bytes]| {
+            let users = users.borrow().clone();
+            check_lease_permission(&users, &author, Access::Write, lease, keys)
+        };
         if self.keyspace.is_auth_data_current()
-            && let Some(keys) = self.keyspace.read_local_lease_keys(lease, timeout).await?
-            && check_lease_permission(&self.users(), &caller.author, Access::Write, lease, &keys).is_ok()
+            && let Some(Ok(())) = self.keyspace.check_local_lease_keys(lease, timeout, check).await?
         {
             return Ok(());
         }
@@ -467,8 +471,8 @@ impl AuthGate {
             // was waiting.
             let users = users.borrow().clone();
             for &lease in &leases {
-                let keys = reader.list_lease_keys(lease, None, usize::MAX)?.unwrap_or_default();
-                if let Err(denial) = check_lease_permission(&users, &author, access, lease, &keys) {
+                let check = |keys: &[Bytes]| check_lease_permission(&users, &author, access, lease, keys);
+                if let Some(Err(denial)) = reader.check_lease_keys(lease, check)? {
                     return Ok(Err(denial));
                 }
             }

@@ -291,11 +291,15 @@ impl State {
         Reader::new(self.current_generation(), hold)
     }
 
-    /// Like [`Reader::list_lease_keys`], but also works in the middle of a delete that has outgrown the history. The
+    /// Like [`Reader::check_lease_keys`], but also works in the middle of a delete that has outgrown the history. The
     /// result may lack keys that are being deleted. Blocks.
-    pub fn list_latest_lease_keys(&self, id: LeaseId) -> Result<Option<Vec<Bytes>>, ReadError> {
+    pub fn check_latest_lease_keys<E>(
+        &self,
+        id: LeaseId,
+        check: impl Fn(&[Bytes]) -> Result<(), E>,
+    ) -> Result<Option<Result<(), E>>, ReadError> {
         let hold = self.hold_history(u64::MAX);
-        Reader::including_partial_write(self.current_generation(), hold)?.list_lease_keys(id, None, usize::MAX)
+        Reader::including_partial_write(self.current_generation(), hold)?.check_lease_keys(id, check)
     }
 
     /// Blocks the applier until the result is dropped. Tests use it in place of a long entry.

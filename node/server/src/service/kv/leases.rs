@@ -60,10 +60,16 @@ impl Keyspace {
         Ok((time, self.disk.run_promptly(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))
     }
 
-    /// Returns a lease's keys in the local state, which may be stale, or `None` if this node does not know the lease.
-    pub async fn read_local_lease_keys(&self, id: LeaseId, timeout: Duration) -> Result<Option<Vec<Bytes>>, ReadError> {
+    /// Passes a lease's keys in the local state, which may be stale, to `check`. Returns `None` if this node does not know
+    /// the lease.
+    pub async fn check_local_lease_keys<E: Send + 'static>(
+        &self,
+        id: LeaseId,
+        timeout: Duration,
+        check: impl Fn(&[Bytes]) -> Result<(), E> + Send + 'static,
+    ) -> Result<Option<Result<(), E>>, ReadError> {
         self.check_serves_reads()?;
-        self.disk.run_promptly(Instant::now() + timeout, move |state| state.list_latest_lease_keys(id)).await
+        self.disk.run_promptly(Instant::now() + timeout, move |state| state.check_latest_lease_keys(id, check)).await
     }
 
     /// Lists all leases with a linearizable read. Fails if keys with a TTL make them too many for one response.

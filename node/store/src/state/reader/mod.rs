@@ -44,6 +44,8 @@ pub const MAX_RESULTS: usize = 32 << 20;
 const MAX_SCANNED: u64 = 128 << 20;
 /// The maximum memory for the keys of a lease in one response.
 const MAX_LEASED_BYTES: usize = 64 << 20;
+/// How many keys of a lease are in memory while they are checked.
+const CHECKED_LEASE_KEYS: usize = 256;
 /// How many rows a backup reads ahead, which is enough to keep a disk busy.
 const PREFETCHED_ROWS: usize = 64;
 
@@ -379,6 +381,23 @@ impl Reader {
                 keys
             }
         }))
+    }
+
+    /// Passes the keys of a lease to `check`, a few at a time, until it fails. Returns `None` if the lease does not exist.
+    pub fn check_lease_keys<E>(
+        &self,
+        id: LeaseId,
+        check: impl Fn(&[Bytes]) -> Result<(), E>,
+    ) -> Result<Option<Result<(), E>>, ReadError> {
+        let mut after: Option<Bytes> = None;
+        while let Some(mut keys) = self.list_lease_keys(id, after.as_deref(), CHECKED_LEASE_KEYS)? {
+            let checked = check(&keys);
+            if checked.is_err() || keys.len() < CHECKED_LEASE_KEYS {
+                return Ok(Some(checked));
+            }
+            after = keys.pop();
+        }
+        Ok(None)
     }
 
     /// Runs a transaction that only reads.

@@ -50,7 +50,8 @@ fn a_delete_beyond_the_size_limit_drops_its_own_first_events() {
     let copy = crashed_copy(&dir);
     let state = open(&copy);
     assert!(matches!(state.get(b"p/000000"), Err(ReadError::NotReady(_))), "half of the delete is visible");
-    assert_eq!(state.list_latest_lease_keys("1".parse().unwrap()), Ok(None), "renewals can still be authorized");
+    let checked = state.check_latest_lease_keys("1".parse().unwrap(), |_| Ok::<(), ()>(()));
+    assert_eq!(checked, Ok(None), "renewals can still be authorized");
     state.set_history_size_limit(100_000);
     assert_eq!(state.apply(&delete()).unwrap(), [[Outcome::PrefixDeleted { revision: 42, deleted: 40 }]]);
     assert!(state.history_bytes() < 250_000, "{}", state.history_bytes());
