@@ -18,7 +18,9 @@ use muster_store::model::ClusterVersion;
 use muster_store::model::archive::{Succession, TimelineId};
 use tokio::time::Instant;
 
-use crate::archive::{ArchiveError, HEARTBEAT_INTERVAL, LogEnd, REQUIRED_SILENCE, RingCopy, SnapshotInfo, UploadId};
+use crate::archive::{
+    ArchiveError, HEARTBEAT_INTERVAL, LogEnd, Manifest, REQUIRED_SILENCE, RingCopy, SnapshotInfo, UploadId,
+};
 use crate::flags::ArchiveFlags;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -103,14 +105,20 @@ pub(super) struct StoredRing {
     pub(super) max_age: Option<Duration>,
 }
 
+impl StoredRing {
+    pub(super) fn new(manifest: &Manifest, interval: Duration) -> Self {
+        Self { newest: manifest.ring_copies().pop(), interval, max_age: manifest.details.ring.interval }
+    }
+}
+
 /// What a job has learned about the archive, or has done to it.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Finding {
     /// The cluster that this one has replaced may still write to the archive.
     PredecessorMayRun,
-    /// This leader has claimed an epoch. `newest` is the last snapshot of the timeline, and `has_ended` says whether its
-    /// previous writer has stopped cleanly.
-    TookOver { newest: Option<SnapshotInfo>, has_ended: bool },
+    /// This leader has claimed an epoch. `newest` and `ring` come from the timeline's last manifest, and `has_ended` says
+    /// whether its previous writer has stopped cleanly.
+    TookOver { newest: Option<SnapshotInfo>, ring: StoredRing, has_ended: bool },
     /// An upload that `began` then has stored a segment.
     StoredSegment { began: Instant },
     /// The archive has the log up to the entry `index`, which was the newest entry at the wall-clock time `time`.
@@ -274,10 +282,10 @@ impl Core {
     pub(super) fn handle_finding(&mut self, now: Instant, finding: Finding) {
         match finding {
             Finding::PredecessorMayRun => self.state = State::Waiting,
-            Finding::TookOver { newest, has_ended } => {
+            Finding::TookOver { newest, ring, has_ended } => {
                 self.state = State::Announcing;
                 self.taken_over_at = Some(now);
-                (self.stored_snapshot, self.usable_snapshot) = (newest, newest);
+                (self.stored_snapshot, self.usable_snapshot, self.stored_ring) = (newest, newest, ring);
                 self.may_have_rival = newest.is_some() && !has_ended;
                 self.schedule(&[Job::Announce, Job::Retention], now);
             }

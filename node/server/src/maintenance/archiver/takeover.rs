@@ -10,7 +10,7 @@ use muster_store::log::LogRecord;
 use muster_store::model::archive::{ArchiveCursor, SuccessionState, TimelineId};
 use muster_store::model::records;
 
-use super::core::Finding;
+use super::core::{Finding, StoredRing};
 use super::status::Problem;
 use super::succession::describe_successor;
 use super::uploader::Uploader;
@@ -56,8 +56,12 @@ impl Archiver {
             }
             None => self.begin_timeline(&catalog, epoch).await?,
         };
-        let finding =
-            Finding::TookOver { newest: manifest.snapshots.last().copied(), has_ended: manifest.details.has_ended };
+        let ring = StoredRing::new(&manifest, manifest.details.ring.default_interval());
+        let finding = Finding::TookOver {
+            newest: manifest.snapshots.last().copied(),
+            ring,
+            has_ended: manifest.details.has_ended,
+        };
         self.report_message(Problem::Succession, None);
         manifest.details.has_ended = false;
         let uploader = Uploader::new(self, timeline, Manifest { id: UploadId { epoch, serial: 0 }, ..manifest });

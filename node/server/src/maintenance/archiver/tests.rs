@@ -35,7 +35,8 @@ impl Script {
 
     /// Begins with a leader that has just taken over a timeline with one snapshot.
     fn announcing(title: &str) -> Self {
-        let claimed = Finding::TookOver { newest: Some(SnapshotInfo::default()), has_ended: false };
+        let claimed =
+            Finding::TookOver { newest: Some(SnapshotInfo::default()), ring: StoredRing::default(), has_ended: false };
         let this = Self::new(title).step("elected", |it| it.facts.leading_term = Some(1));
         this.find("an epoch is claimed", claimed).succeed(TakeOver)
     }
@@ -251,7 +252,7 @@ fn only_a_complete_archive_counts_as_restorable() {
         ("a late finding about an older snapshot", &[StoredChunks(second), outdated, log], (Some(7), false)),
     ] {
         let Script { mut core, flags, now, .. } = Script::new(case);
-        core.handle_finding(now, TookOver { newest: Some(first), has_ended: false });
+        core.handle_finding(now, TookOver { newest: Some(first), ring: StoredRing::default(), has_ended: false });
         findings.iter().for_each(|finding| core.handle_finding(now, *finding));
         assert_eq!((core.archived_index(), core.is_snapshot_due(&flags)), expected, "{case}");
     }

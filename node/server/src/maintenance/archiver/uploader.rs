@@ -76,8 +76,7 @@ impl<'a> Uploader<'a> {
         let interval = self.schedule_ring_saves(&mut manifest);
         self.timeline.write_manifest(manifest.clone()).await?;
         *self.stored_manifest.lock() = Some(manifest.id);
-        let ring =
-            StoredRing { newest: manifest.ring_copies().pop(), interval, max_age: manifest.details.ring.interval };
+        let ring = StoredRing::new(&manifest, interval);
         archiver.report_finding(Finding::StoredManifest { newest: manifest.snapshots.last().copied(), ring });
         Ok(manifest.clone())
     }
