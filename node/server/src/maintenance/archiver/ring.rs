@@ -142,7 +142,9 @@ impl Uploader<'_> {
         let earlier = catalog.branches.iter().rev().filter(|it| {
             it.timeline.id < self.timeline.id
                 && has_same_ring(it.timeline.id.cluster)
-                && !rivals.contains(&&it.name)
+                // A copy of this cluster has a ring of its own. A predecessor that still runs has the disks that this
+                // ring waits for.
+                && (it.timeline.id.cluster != self.timeline.id.cluster || !rivals.contains(&&it.name))
                 // Anyone who can write to the store can forge a timeline without encryption.
                 && (it.timeline.is_encrypted || !self.timeline.is_encrypted)
         });

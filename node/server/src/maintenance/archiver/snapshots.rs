@@ -85,8 +85,16 @@ impl Uploader<'_> {
         let Manifest { id, end, .. } = self.announce().await?;
         let uploading = async {
             let mut snapshot = SnapshotInfo { id, replay_cost: end.replay_cost, ..Default::default() };
-            self.upload_state(&mut snapshot).await?;
+            // An archived ring comes first, because new saves may soon displace it. A scan comes last, so that it has
+            // all writes from before the snapshot.
+            let is_scan = !matches!(source, RingSource::Archive(..));
+            if is_scan {
+                self.upload_state(&mut snapshot).await?;
+            }
             let ring = self.upload_ring(Job::Snapshot, &mut snapshot, source).await?;
+            if !is_scan {
+                self.upload_state(&mut snapshot).await?;
+            }
             self.verify_chunks(Job::Snapshot, &snapshot).await?;
             Ok((snapshot, ring))
         };
