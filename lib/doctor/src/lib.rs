@@ -25,9 +25,10 @@ pub const FENCED_ADVICE: &str = "To join the successor, save any writes that onl
     `muster-node unfence` on each stopped old node. See docs/operations/losing-a-site.md.";
 
 /// What to do about ring slots of which the survivor of a recovery had no copy. The nodes print it too.
-pub const AWAITED_DISKS_ADVICE: &str = "If you have these disks, run `muster-node rejoin --even-if-no-quorum` on each, and \
-    start its node. If a disk is permanently lost, `muster cluster retire NODE --abandon-data` gives up the keys that only \
-    such disks have. Save the ring from a backup or the archive first: see docs/operations/losing-a-site.md.";
+pub const AWAITED_DISKS_ADVICE: &str = "If you have these disks, save any writes to /kv that only they have. Then run \
+    `muster-node rejoin --even-if-no-quorum` on each, and start its node. If a disk is permanently lost, save the ring from \
+    a backup or the archive. Then `muster cluster retire NODE --abandon-data` gives up the keys that only such disks have. \
+    See docs/operations/losing-a-site.md.";
 
 /// The advice for a node that has returned without its disk, and bootstrapped a second cluster. The nodes print it too.
 pub const LOST_DISK_ADVICE: &str = "If its data directory is only not mounted, stop the node, mount it, and start the \
