@@ -13,6 +13,19 @@ import (
 	"go.etcd.io/etcd/clientv3"
 )
 
+func logIn(user string) *clientv3.Client {
+	client, err := clientv3.New(clientv3.Config{
+		Endpoints:   flag.Args()[:1],
+		Username:    user,
+		Password:    "password of " + user,
+		DialTimeout: 2 * time.Minute,
+	})
+	if err != nil {
+		log.Fatalf("failed to log in: %v", err)
+	}
+	return client
+}
+
 func watch(client *clientv3.Client, seen chan<- string) {
 	var last error
 	for response := range client.Watch(context.Background(), "fleet", clientv3.WithRev(1)) {
@@ -31,18 +44,15 @@ func main() {
 	users := flag.Int("users", 1, "the number of users, which are named user0, user1 and so on")
 	flag.Parse()
 	seen := make(chan string, *clients)
+	// Only the failover is meant to cause a burst of logins.
+	starting := make(chan struct{}, 100)
 	for number := 0; number < *clients; number++ {
-		user := fmt.Sprintf("user%d", number%*users)
-		client, err := clientv3.New(clientv3.Config{
-			Endpoints:   flag.Args()[:1],
-			Username:    user,
-			Password:    "password of " + user,
-			DialTimeout: time.Minute,
-		})
-		if err != nil {
-			log.Fatalf("failed to log in: %v", err)
-		}
-		go watch(client, seen)
+		go func(user string) {
+			starting <- struct{}{}
+			client := logIn(user)
+			<-starting
+			watch(client, seen)
+		}(fmt.Sprintf("user%d", number%*users))
 	}
 	counts := map[string]int{}
 	for value := range seen {
