@@ -12,6 +12,7 @@ use std::sync::Arc;
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Rest, ValueKind, ValueOrKwargs};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, Output, State, UndefinedBehavior, Value};
+use muster_client::api::settings::Switch;
 use muster_common::text;
 
 use super::directory::Files;
@@ -25,6 +26,8 @@ const TEMPLATE_FUEL: u64 = 5_000_000;
 const MAX_JSON_INDENT: usize = 64;
 /// How deeply lists and maps may nest. minijinja prints and drops them recursively. `fromjson` yields up to 128 levels.
 const MAX_VALUE_DEPTH: usize = 200;
+/// How many items of a list or a map a check may visit for the fuel of one instruction.
+const ITEMS_PER_FUEL: usize = 16;
 
 /// The built-in filters that get a check for missing keys, because minijinja lets many of them through. The others
 /// either exist to handle missing values, like `default` and `select`, or reject them already, like `length`.
@@ -92,6 +95,10 @@ fn new_environment() -> Result<Environment<'static>, Error> {
     environment.add_filter("bool", parse_bool);
     environment.add_filter("quote", quote_for_shell);
     environment.set_unknown_method_callback(|state, value, method, arguments| {
+        // It allocates any width that the string asks for, without fuel.
+        if method == "format" {
+            return Err(invalid("use the filter `format` instead of the method, as in `'%s' | format(name)`"));
+        }
         arguments.iter().try_for_each(|argument| check_defined(state, argument))?;
         minijinja_contrib::pycompat::unknown_method_callback(state, value, method, arguments)
     });
@@ -103,23 +110,17 @@ fn new_environment() -> Result<Environment<'static>, Error> {
         }
     }
 
-    // The `source` module inserts the calls of these three.
-    environment.add_filter("__condition", |value: Value| match value.as_str() {
-        Some(text) if text.trim().eq_ignore_ascii_case("false") => Value::from(false),
-        _ => value,
+    // The `source` module inserts the calls of these three. A condition yields only its truth, because a result costs fuel
+    // by its size.
+    environment.add_filter("__condition", |value: Value| {
+        value.is_true() && !value.as_str().is_some_and(|text| text.trim().eq_ignore_ascii_case("false"))
     });
     environment.add_function("__ordered", |state: &mut State<'_, '_>, chain: Rest<Value>| {
         chain.windows(3).step_by(2).try_fold(true, |holds, link| {
             Ok::<_, Error>(holds && is_ordered(state, &link[0], link[1].as_str().unwrap_or_default(), &link[2])?)
         })
     });
-    environment.add_function("__assigned", |value: Value, namespace: Value| {
-        let mut check = |part: &Value| match minijinja::tests::is_sameas(part, &namespace) {
-            true => Err(invalid("a namespace cannot contain itself")),
-            false => Ok(()),
-        };
-        visit_parts(&value, 0, &mut check).map(|()| value)
-    });
+    environment.add_filter("__assigned", check_assigned);
     Ok(environment)
 }
 
@@ -140,6 +141,11 @@ fn add_checked_filters(environment: &mut Environment<'static>) {
             {
                 return Err(invalid(format!("the indentation exceeds {MAX_JSON_INDENT}")));
             }
+            if matches!(name, "min" | "max" | "sort")
+                && let Some(Ok(items)) = arguments.first().map(Value::try_iter)
+            {
+                check_comparable(name, &Vec::from_iter(items.map(|item| item.kind())))?;
+            }
             // A number from a file ends with a newline, which Jinja accepts and minijinja does not.
             if let ("int" | "float", Some(text)) = (name, arguments.first().and_then(Value::as_str)) {
                 arguments[0] = Value::from(text.trim());
@@ -151,7 +157,7 @@ fn add_checked_filters(environment: &mut Environment<'static>) {
 
 /// Fails if `value` is missing, or is a list or a map with a missing value in it.
 fn check_defined(state: &mut State<'_, '_>, value: &Value) -> Result<(), Error> {
-    visit_parts(value, 0, &mut |part| match part.kind() {
+    visit_parts(state, value, 0, &|state, part| match part.kind() {
         // Printing the value gives the library's error, which names the key.
         ValueKind::Undefined => state.format(part.clone()).map(drop),
         ValueKind::Invalid => Err(invalid(part.to_string())),
@@ -159,17 +165,39 @@ fn check_defined(state: &mut State<'_, '_>, value: &Value) -> Result<(), Error> 
     })
 }
 
+/// Returns `value` if an attribute of `namespace` may hold it.
+fn check_assigned(state: &mut State<'_, '_>, value: Value, namespace: Value) -> Result<Value, Error> {
+    visit_parts(state, &value, 0, &|_, part| {
+        if minijinja::tests::is_sameas(part, &namespace) {
+            return Err(invalid("a namespace cannot contain itself"));
+        }
+        Ok(())
+    })?;
+    Ok(value)
+}
+
 /// Calls `visit` for `value` and all values in it. Fails if they nest too deeply.
-fn visit_parts(value: &Value, depth: usize, visit: &mut impl FnMut(&Value) -> Result<(), Error>) -> Result<(), Error> {
+fn visit_parts(
+    state: &mut State<'_, '_>,
+    value: &Value,
+    depth: usize,
+    visit: &impl Fn(&mut State<'_, '_>, &Value) -> Result<(), Error>,
+) -> Result<(), Error> {
     if depth > MAX_VALUE_DEPTH {
         return Err(invalid(format!("a value is nested more than {MAX_VALUE_DEPTH} levels deep")));
     }
-    visit(value)?;
-    match value.kind() {
-        ValueKind::Seq | ValueKind::Iterable => value.try_iter()?.try_for_each(|it| visit_parts(&it, depth + 1, visit)),
-        ValueKind::Map => value.try_iter()?.try_for_each(|key| visit_parts(&value.get_item(&key)?, depth + 1, visit)),
-        _ => Ok(()),
+    visit(state, value)?;
+    let kind = value.kind();
+    if !matches!(kind, ValueKind::Seq | ValueKind::Iterable | ValueKind::Map) {
+        return Ok(());
     }
+    // Lists share their items, so a value that was cheap to build can have exponentially many parts.
+    state.consume_fuel(1 + (value.len().unwrap_or_default() / ITEMS_PER_FUEL) as u64)?;
+    for item in value.try_iter()? {
+        let part = if kind == ValueKind::Map { value.get_item(&item)? } else { item };
+        visit_parts(state, &part, depth + 1, visit)?;
+    }
+    Ok(())
 }
 
 /// Prints booleans, null, lists and maps as JSON does, where Jinja would print Python's `True` and `None`.
@@ -186,11 +214,10 @@ fn format_value(out: &mut Output<'_>, state: &mut State<'_, '_>, value: &Value) 
 }
 
 fn parse_bool(state: &mut State<'_, '_>, value: Value) -> Result<bool, Error> {
-    match state.format(value)?.trim().to_ascii_lowercase().as_str() {
-        "true" | "yes" | "on" | "1" => Ok(true),
-        "false" | "no" | "off" | "0" => Ok(false),
+    match state.format(value)?.trim().parse::<Switch>() {
+        Ok(Switch(is_on)) => Ok(is_on),
         // The value may be a secret, so the error leaves it out.
-        _ => Err(invalid("`bool` expects true, false, yes, no, on, off, 1 or 0")),
+        Err(_) => Err(invalid("`bool` expects true, false, yes, no, on, off, 1 or 0")),
     }
 }
 
@@ -202,16 +229,20 @@ fn quote_for_shell(state: &mut State<'_, '_>, value: Value) -> Result<String, Er
 
 fn is_ordered(state: &mut State<'_, '_>, left: &Value, operator: &str, right: &Value) -> Result<bool, Error> {
     [left, right].into_iter().try_for_each(|operand| check_defined(state, operand))?;
-    let kinds = [left.kind(), right.kind()];
-    if kinds.contains(&ValueKind::Number) && (kinds.contains(&ValueKind::String) || kinds.contains(&ValueKind::Bytes)) {
-        return Err(invalid(format!("`{operator}` cannot compare text with a number; add `| int` or `| float`")));
-    }
+    check_comparable(operator, &[left.kind(), right.kind()])?;
     Ok(match operator {
         "<" => left < right,
         "<=" => left <= right,
         ">" => left > right,
         _ => left >= right,
     })
+}
+
+fn check_comparable(operation: &str, kinds: &[ValueKind]) -> Result<(), Error> {
+    if kinds.contains(&ValueKind::Number) && (kinds.contains(&ValueKind::String) || kinds.contains(&ValueKind::Bytes)) {
+        return Err(invalid(format!("`{operation}` cannot compare text with a number; add `| int` or `| float`")));
+    }
+    Ok(())
 }
 
 fn invalid(problem: impl Into<Cow<'static, str>>) -> Error {

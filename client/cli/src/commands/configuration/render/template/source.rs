@@ -7,9 +7,9 @@
 //! |---|---|---|
 //! | `if keys.debug` | `if keys.debug\|__condition` | any text that is not empty would be true |
 //! | `keys.workers > 100` | `__ordered(keys.workers, '>', 100)` | any text would be greater than any number |
-//! | `set ns.list = [ns.list]` | `set ns.list = __assigned(([ns.list]), ns)` | a loop could nest a value until it overflows the stack |
+//! | `set ns.list = [ns.list]` | `set ns.list = [ns.list\|__assigned(ns)]` | a loop could nest a value until it overflows the stack |
 
-use minijinja::machinery::ast::{BinOpKind, CallArg, CompareOpKind, Expr, Macro, Set, Spanned, Stmt, UnaryOpKind};
+use minijinja::machinery::ast::{BinOpKind, CallArg, CompareOpKind, Expr, Macro, Stmt, UnaryOpKind};
 use minijinja::machinery::{Span, Token, parse, tokenize};
 use minijinja::syntax::SyntaxConfig;
 use minijinja::{Error, ErrorKind};
@@ -94,7 +94,11 @@ impl Rewriter<'_> {
                     self.visit_block([&for_loop.iter], &for_loop.body);
                     self.visit_statements(&for_loop.else_body);
                 }
-                Stmt::Set(set) => self.visit_assignment(set),
+                // Only the attributes of a namespace keep their values from one iteration of a loop to the next.
+                Stmt::Set(set) => match as_attribute(&set.target) {
+                    Some((namespace, name)) => self.visit_assigned(&set.expr, namespace, Some(name)),
+                    None => self.visit(&set.expr),
+                },
                 Stmt::SetBlock(set) => self.visit_block(&set.filter, &set.body),
                 Stmt::WithBlock(with) => self.visit_block(with.assignments.iter().map(|(_, it)| it), &with.body),
                 Stmt::AutoEscape(block) => self.visit_block([&block.enabled], &block.body),
@@ -162,12 +166,7 @@ impl Rewriter<'_> {
                 let parts = [&choice.test_expr, &choice.true_expr].into_iter().chain(&choice.false_expr);
                 parts.for_each(|part| self.visit_condition(part));
             }
-            // A filter applies to the whole of these, so they need no parentheses.
-            Expr::Var(_) | Expr::GetAttr(_) | Expr::GetItem(_) | Expr::Slice(_) | Expr::Call(_) | Expr::Filter(_) => {
-                self.visit(condition);
-                self.insert(condition.span().end_offset as usize, "|__condition");
-            }
-            _ => self.visit(condition),
+            _ => self.visit_and_filter(condition, "|__condition"),
         }
     }
 
@@ -176,26 +175,48 @@ impl Rewriter<'_> {
         let first_token = self.token_starts.partition_point(|start| *start <= span.start_offset);
         self.insert(self.token_starts[first_token] as usize, " __ordered(");
         for operand in &operands[..operands.len() - 1] {
-            let operator = self.find(&['<', '>'], operand.span().end_offset);
+            let end = operand.span().end_offset as usize;
+            let operator = end + self.source[end..].find(['<', '>']).unwrap_or_default();
             self.insert(operator, ", '");
             self.insert(operator + 1 + usize::from(self.source[operator + 1..].starts_with('=')), "',");
         }
         self.insert(span.end_offset as usize, ")");
     }
 
-    /// Only the attributes of a namespace keep their values from one iteration of a loop to the next.
-    fn visit_assignment(&mut self, set: &Spanned<Set<'_>>) {
-        let Some(target @ (namespace, _)) = as_attribute(&set.target) else { return self.visit(&set.expr) };
-        let (operator, end) = match &set.expr {
-            // Checking the whole list at each append would take quadratic time.
-            Expr::BinOp(sum) if matches!(sum.op, BinOpKind::Add) && as_attribute(&sum.left) == Some(target) => {
-                (self.find(&['+'], sum.left.span().end_offset), sum.span().end_offset)
+    /// Visits a value for an attribute of `namespace`. The attribute `unchanged` may become its own value without a check,
+    /// because checking the whole list at each append would take quadratic time.
+    fn visit_assigned(&mut self, value: &Expr<'_>, namespace: &str, unchanged: Option<&str>) {
+        use BinOpKind::{Add, Mul, ScAnd, ScOr};
+        match value {
+            Expr::BinOp(binary) if matches!(binary.op, Add | Mul | ScAnd | ScOr) => {
+                self.visit_assigned(&binary.left, namespace, unchanged);
+                self.visit_assigned(&binary.right, namespace, unchanged);
             }
-            _ => (self.find(&['='], set.span().start_offset), set.span().end_offset),
-        };
-        self.insert(operator + 1, " __assigned((");
-        self.visit(&set.expr);
-        self.insert(end as usize, &format!("), {namespace})"));
+            Expr::IfExpr(choice) => {
+                self.visit_condition(&choice.test_expr);
+                for branch in [&choice.true_expr].into_iter().chain(&choice.false_expr) {
+                    self.visit_assigned(branch, namespace, unchanged);
+                }
+            }
+            Expr::List(list) => list.items.iter().for_each(|item| self.visit_assigned(item, namespace, None)),
+            Expr::Tuple(tuple) => tuple.items.iter().for_each(|item| self.visit_assigned(item, namespace, None)),
+            Expr::Map(map) => {
+                map.keys.iter().chain(&map.values).for_each(|item| self.visit_assigned(item, namespace, None));
+            }
+            _ if unchanged.is_some_and(|name| as_attribute(value) == Some((namespace, name))) => {}
+            _ => self.visit_and_filter(value, &format!("|__assigned({namespace})")),
+        }
+    }
+
+    /// Appends `filter` unless the expression is a literal or has an operator. So it needs no parentheses.
+    fn visit_and_filter(&mut self, expression: &Expr<'_>, filter: &str) {
+        self.visit(expression);
+        if matches!(
+            expression,
+            Expr::Var(_) | Expr::GetAttr(_) | Expr::GetItem(_) | Expr::Slice(_) | Expr::Call(_) | Expr::Filter(_)
+        ) {
+            self.insert(expression.span().end_offset as usize, filter);
+        }
     }
 
     fn visit_macro(&mut self, definition: &Macro<'_>) {
@@ -216,11 +237,6 @@ impl Rewriter<'_> {
 
     fn visit_all<'e>(&mut self, expressions: impl IntoIterator<Item = &'e Expr<'e>>) {
         expressions.into_iter().for_each(|expression| self.visit(expression));
-    }
-
-    /// Returns the offset of the next of these operators. The syntax tree has shown that there is one.
-    fn find(&self, operators: &[char], from: u32) -> usize {
-        from as usize + self.source[from as usize..].find(operators).unwrap_or_default()
     }
 
     fn insert(&mut self, offset: usize, text: &str) {

@@ -85,6 +85,7 @@ fn text_is_not_ordered_against_a_number() {
         "not (keys.workers ~ '') >= 1 + 1",
         "keys.workers is lt 5",
         "[keys.workers] | select('>', 100) | list",
+        "[keys.workers, 100] | max",
     ] {
         assert_fails(&format!("\n{{{{ {expression} }}}}"), "add `| int` or `| float` (in t:2)");
     }
@@ -132,10 +133,12 @@ fn a_template_cannot_overflow_the_stack() {
     for link in ["a ~ ", "not ", "-", "a if b else ", "(", "[a, ", "a | upper > "] {
         assert_fails(&format!("{{{{ {} a }}}}", link.repeat(30_000)), "are chained");
     }
-    let looped = |statement| {
+    let looped = |statement: &str| {
         format!("{{% set ns = namespace(a=[]) %}}{{% for i in range(2000) %}}{{% set {statement} %}}{{% endfor %}}")
     };
-    assert_fails(&looped("ns.a = [ns.a]"), "levels deep");
+    for nested in ["[ns.a]", "ns.a, 1", "{'a': ns.a}", "dict(a=ns.a)", "[] + [ns.a] if true else 1"] {
+        assert_fails(&looped(&format!("ns.a = {nested}")), "levels deep");
+    }
     assert_fails(&looped("ns.a = [ns]"), "cannot contain itself");
 
     // Length alone is no problem.
@@ -144,6 +147,23 @@ fn a_template_cannot_overflow_the_stack() {
         (&format!("{{{{ [{}] | length }}}}", "(1, 2), ".repeat(2_000)), "2000"),
         (&(looped("ns.a = ns.a + [i]") + "{{ ns.a | last }}"), "1999"),
     ]);
+}
+
+#[test]
+fn checks_cost_fuel_by_their_work() {
+    let mut templates = Templates::load(&[]).unwrap();
+    templates.0.set_fuel(Some(100_000));
+    let mut render_loop = |body: &str| {
+        let start = "{% set ns = namespace(a=[]) %}{% set all = range(2000) | list %}{% for i in all[:500] %}";
+        templates.add("t".to_owned(), &[start, body, "{% endfor %}"].concat())?;
+        templates.0.get_template("t")?.render(Value::UNDEFINED)
+    };
+    for body in ["{% if all %}{% endif %}", "{% set x = all | last %}", "{% set ns.a = [[i]] + ns.a + [[i]] %}"] {
+        assert_eq!(render_loop(body).map_err(|error| error.to_string()), Ok(String::new()), "{body}");
+    }
+    for body in ["{% set ns.a = [ns.a, ns.a] %}", "{% set ns.a = ns.a | chain([[i]]) %}"] {
+        assert_eq!(render_loop(body).unwrap_err().kind(), ErrorKind::OutOfFuel, "{body}");
+    }
 }
 
 #[test]
@@ -174,7 +194,7 @@ fn no_filter_hides_a_missing_key() {
         "{'a': [keys.missing]} | tojson",
         "[1, 2] | join(keys.missing)",
         "[keys.missing] | last",
-        "'{}'.format(keys.missing)",
+        "keys.get('a', keys.missing)",
         "keys.missing > 1",
     ];
     for expression in filtered.chain(nested.map(str::to_owned)) {
@@ -185,6 +205,7 @@ fn no_filter_hides_a_missing_key() {
 #[test]
 fn a_hostile_value_is_an_error() {
     assert!(render("{{ keys.binary }}").is_err());
+    assert_fails("{{ ('{:' ~ keys.huge ~ '}').format('a') }}", "use the filter `format`");
     for filter in ["indent(n)", "tojson(n)", "tojson(indent=n)", "slice(n)", "batch(n, 0)"] {
         assert!(render(&format!("{{% set n = keys.huge | int %}}{{{{ [1] | {filter} }}}}")).is_err(), "{filter}");
     }
