@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_api::Key;
+use muster_api::escape::escape_message;
 use muster_api::time::Time;
 use muster_cluster::world;
 use muster_common::archive::{AgeFlags, ArchiveCommand, LogFlags, PointFlags};
@@ -135,7 +136,7 @@ async fn print_status(
         for unreadable in catalog.unreadable.iter().filter(|it| it.id == id) {
             json["error"] = json!(unreadable.error.to_string());
             let text = format!("timeline {} ({id})\n  UNREADABLE  {}", id.number, unreadable.error);
-            writeln!(io::stdout(), "{}", if as_json { json.to_string() } else { text })?;
+            writeln!(io::stdout(), "{}", if as_json { json.to_string() } else { escape_message(&text) })?;
         }
         for branch in catalog.branches_of(id) {
             let Branch { name, manifest, .. } = branch;
@@ -152,7 +153,7 @@ async fn print_status(
             json["forked_from"] = json!(catalog.forked_from(branch));
             json["writer"] = json!(manifest.details.writer);
             let text = format!("timeline {name} ({id})\n  {}", describe_branch(catalog, branch, &ranges).join("\n  "));
-            writeln!(io::stdout(), "{}", if as_json { json.to_string() } else { text })?;
+            writeln!(io::stdout(), "{}", if as_json { json.to_string() } else { escape_message(&text) })?;
         }
     }
     if !as_json && total_bytes > 0 {
@@ -232,7 +233,7 @@ async fn drop_branches(plan: &DropPlan, is_confirmed: bool, as_json: bool) -> Re
     let (verb, later) = if is_confirmed { ("deleted", "now") } else { ("would delete", "then") };
     let text = format!("{verb} {}\na plain restore {later} {afterwards}", dropped.join(&format!("\n{verb} ")));
     let json = json!({"deleted": is_confirmed, "timelines": dropped, "restore": afterwards});
-    writeln!(io::stdout(), "{}", if as_json { json.to_string() } else { text })?;
+    writeln!(io::stdout(), "{}", if as_json { json.to_string() } else { escape_message(&text) })?;
     if is_confirmed { Ok(()) } else { Err(ArchiveError::Unconfirmed) }
 }
 

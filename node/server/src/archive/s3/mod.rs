@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
+use muster_common::settings::{Source, trim_credential};
+use muster_common::tls;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::client::HttpError;
 use object_store::prefix::PrefixStore;
@@ -42,7 +44,7 @@ const CERTIFICATE_ADVICE: [(&str, &str); 4] = [
 /// Creates a client for the objects below `path`. Blocks.
 pub(super) fn connect(bucket: &str, path: &str) -> Result<Arc<dyn ObjectStore>, Failure> {
     // This fails only if the provider is already installed.
-    let _: Result<_, _> = muster_common::tls::crypto_provider().as_ref().clone().install_default();
+    let _: Result<_, _> = tls::crypto_provider().as_ref().clone().install_default();
     let variables =
         std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     let variables = variables.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty()).collect();
@@ -51,8 +53,11 @@ pub(super) fn connect(bucket: &str, path: &str) -> Result<Arc<dyn ObjectStore>, 
 }
 
 fn configure(variables: &BTreeMap<String, String>) -> Result<AmazonS3Builder, String> {
+    let mut variables = variables.clone();
     for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION"] {
-        if variables.get(name).is_some_and(|value| value.contains(char::is_control)) {
+        let Some(value) = variables.get_mut(name) else { continue };
+        *value = trim_credential(value, Source::Variable).to_owned();
+        if value.contains(char::is_control) {
             return Err(format!("{name} contains a newline or another control character"));
         }
     }
@@ -69,7 +74,7 @@ fn configure(variables: &BTreeMap<String, String>) -> Result<AmazonS3Builder, St
     if variables.get("AWS_REQUEST_CHECKSUM_CALCULATION").is_none_or(|it| !it.eq_ignore_ascii_case("when_required")) {
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
-    for (name, value) in variables {
+    for (name, value) in &variables {
         if let Ok(key) = name.to_ascii_lowercase().parse() {
             builder = builder.with_config(key, value);
         }
@@ -95,7 +100,9 @@ fn configure(variables: &BTreeMap<String, String>) -> Result<AmazonS3Builder, St
 }
 
 fn read_ca_bundle(path: &str) -> Result<Vec<Certificate>, Box<dyn Error>> {
-    let cas = Certificate::from_pem_bundle(&std::fs::read(path)?)?;
+    // The caller names the file.
+    let pem = tls::Source::file(path).read().map_err(|error| error.source().unwrap_or(&error).to_string())?;
+    let cas = Certificate::from_pem_bundle(&pem)?;
     if cas.is_empty() { Err("it contains no certificate in PEM".into()) } else { Ok(cas) }
 }
 
@@ -165,6 +172,13 @@ mod tests {
         let builder = configured("AWS_ENDPOINT_URL", "http://ann:p/a@ss@host:9000").unwrap();
         assert_eq!(builder.get_config_value(&AmazonS3ConfigKey::Endpoint).unwrap(), "http://host:9000");
         assert!(!configured("AWS_ENDPOINT_URL", "ann:pass@host").unwrap_err().contains("pass"));
+    }
+
+    #[test]
+    fn a_key_loses_its_final_newline() {
+        let builder = configured("AWS_SECRET_ACCESS_KEY", "key\r\n").unwrap();
+        assert_eq!(builder.get_config_value(&AmazonS3ConfigKey::SecretAccessKey).unwrap(), "key");
+        assert!(configured("AWS_SECRET_ACCESS_KEY", "k\ney").is_err());
     }
 
     #[test]
