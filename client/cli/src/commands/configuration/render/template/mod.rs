@@ -173,6 +173,10 @@ fn check_assigned(state: &mut State<'_, '_>, value: Value, namespace: Value) -> 
         }
         Ok(())
     })?;
+    // A slice or a product is a view of another list, and no walk can see how deeply views nest.
+    if value.kind() == ValueKind::Iterable {
+        return Ok(Value::from(Vec::from_iter(value.try_iter()?)));
+    }
     Ok(value)
 }
 

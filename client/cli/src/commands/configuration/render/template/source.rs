@@ -189,6 +189,8 @@ impl Rewriter<'_> {
         use BinOpKind::{Add, Mul, ScAnd, ScOr};
         match value {
             Expr::BinOp(binary) if matches!(binary.op, Add | Mul | ScAnd | ScOr) => {
+                // minijinja bounds how deeply sums nest, but not products.
+                let unchanged = unchanged.filter(|_| !matches!(binary.op, Mul));
                 self.visit_assigned(&binary.left, namespace, unchanged);
                 self.visit_assigned(&binary.right, namespace, unchanged);
             }

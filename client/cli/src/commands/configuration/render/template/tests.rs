@@ -146,6 +146,7 @@ fn a_template_cannot_overflow_the_stack() {
         (&elifs(200).repeat(6), "aaaaaa"),
         (&format!("{{{{ [{}] | length }}}}", "(1, 2), ".repeat(2_000)), "2000"),
         (&(looped("ns.a = ns.a + [i]") + "{{ ns.a | last }}"), "1999"),
+        (&(looped("ns.a = (ns.a + [i])[-2:]") + "{{ ns.a }} {{ ns.a is sequence }}"), "[1998, 1999] true"),
     ]);
 }
 
