@@ -94,6 +94,12 @@ impl Scene {
 async fn a_follower_allows_what_an_acknowledged_grant_allows() {
     let scene = Scene::start(3).await;
     let token = scene.token(ANN).await;
+    // The first write creates the ring's files, which can outlast its timeout.
+    eventually("all owners take a write", SOON, async || {
+        let put = scene.http().put(scene.at_leader("/d/first?consistency=all"), "").header("Authorization", ROOT);
+        put.send().await.ok().filter(|response| response.is_ok())
+    })
+    .await;
     let large = "A".repeat(100_000);
     let calls = [
         "PUT /kv/k v",
