@@ -69,11 +69,11 @@ async fn resume_watches(mib: u64, watches: usize) {
     let revision = |client: usize| revisions[client % LARGE_KEYS];
     let path = |client| format!("/watch?key={}&start_revision=1", large_key(client));
 
-    let mut sockets = raw_sockets::connect(small.address(), watches, b"").await;
-    for (client, socket) in sockets.iter_mut().enumerate() {
-        socket.write_all(&get(&path(client))).await.unwrap();
-    }
-    let readers = sockets.into_iter().map(|socket| tokio::spawn(read_first_put(socket)));
+    // Send each request with its connection, because the node closes a connection that stays silent for five seconds.
+    let readers = (0..watches).map(|client| {
+        let (address, request) = (small.address(), get(&path(client)));
+        tokio::spawn(async move { read_first_put(raw_sockets::connect(address, 1, &request).await.remove(0)).await })
+    });
     for (client, event) in timeout(LOAD_TIMEOUT, join_all(readers)).await.unwrap().into_iter().enumerate() {
         let (bytes, id) = event.unwrap();
         assert!(bytes > LARGE_BYTES && id == revision(client), "{bytes} bytes at revision {id}");
