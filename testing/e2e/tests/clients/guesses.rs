@@ -164,7 +164,7 @@ async fn a_preview_reports_a_missing_permission() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_preview_reports_a_ttl_that_cannot_be_restored() {
+async fn a_revert_restores_a_key_whose_ttl_still_runs() {
     let cluster = Cluster::start_empty().await;
     let lease = run(&cluster, "lease grant 1h -o plain").await.exits(0);
     run(&cluster, "put app/ttl 1 --ttl 1h").await.exits(0);
@@ -173,10 +173,10 @@ async fn a_preview_reports_a_ttl_that_cannot_be_restored() {
         run(&cluster, &format!("increment {key}")).await.exits(0);
     }
     let revert =
-        async |flag: &str| run(&cluster, &format!("revert app/ --to {} {flag}", target.line())).await.exits(4).out;
+        async |flag: &str| run(&cluster, &format!("revert app/ --to {} {flag}", target.line())).await.exits(0).out;
     let keys = async || run(&cluster, "list -o plain").await.out;
-    assert!(revert("--dry-run").await.contains("change app/leased\n  skip app/ttl: its old value had a TTL"));
+    assert!(revert("--dry-run").await.contains("change app/leased\n  change app/ttl"));
     assert_eq!(keys().await, "app/leased\t2\napp/ttl\t2\n");
     revert("--yes").await;
-    assert_eq!(keys().await, "app/leased\t1\napp/ttl\t2\n");
+    assert_eq!(keys().await, "app/leased\t1\napp/ttl\t1\n");
 }

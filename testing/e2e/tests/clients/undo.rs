@@ -35,7 +35,7 @@ async fn a_time_finds_the_state_before_it() {
     assert_eq!(read("/kv", &time).ok().await.json::<muster_api::kv::Page>().revision, before);
 
     client.admin().compact(deleted).await.unwrap();
-    for (time, why) in [(&*time, "before the history"), ("2999-01-01T00:00Z", "future"), ("09:30", "ambiguous")] {
+    for (time, why) in [(&*time, "before the history"), ("2999-01-01T00:00Z", "future"), ("09:30", "needs a date")] {
         assert!(read("/kv/a", time).expect(400).await.error().message.contains(why), "{time}");
         let refused = muster(&["-e", &cluster.endpoint(0), "revert", "", "--all", "--yes", "--to", time]).await;
         assert!(refused.status != Some(0) && refused.err.contains(why), "{refused:?}");
