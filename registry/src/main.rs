@@ -16,8 +16,8 @@ fn main() -> ExitCode {
     if let Some(status) = muster_common::manual::write_manual_if_requested(Flags::command) {
         return status;
     }
-    let flags: Flags =
-        muster_common::flags::try_parse_for_server(std::env::args_os()).unwrap_or_else(|error| error.exit());
+    let flags: Flags = muster_common::flags::try_parse_for_server(std::env::args_os())
+        .unwrap_or_else(|error| muster_common::flags::print_and_exit(error));
     muster_listener::make_new_files_private();
     let log_format = flags.log_format;
     logging::init_logger(log::LevelFilter::Info, log_format);

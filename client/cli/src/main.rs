@@ -123,8 +123,8 @@ fn main() -> ExitCode {
         return status;
     }
     help::print_and_exit_if_requested(Cli::command);
-    let cli: Cli =
-        flags::try_parse(std::env::args_os()).unwrap_or_else(|error| help::add_tips_for_unknown_command(error).exit());
+    let cli: Cli = flags::try_parse(std::env::args_os())
+        .unwrap_or_else(|error| flags::print_and_exit(help::add_tips_for_unknown_command(error)));
     logging::init_logger(log::LevelFilter::Warn, logging::LogFormat::Text);
     flags::warn_about_tolerated_mistakes();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {

@@ -9,13 +9,15 @@
 mod values;
 
 use std::ffi::OsString;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::builder::Resettable;
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches};
+use muster_api::escape::{escape_control_chars, escape_message};
 use muster_api::settings::Switch;
 
 pub use self::values::warn_about_tolerated_mistakes;
@@ -35,7 +37,7 @@ const CONSISTENCY: &str = "MUSTER_CONSISTENCY";
 /// `_` may stand for `-`, and a list repeats a repeatable flag.
 ///
 /// # Errors
-/// After a usage error, such as an unknown key in the file, and for `--help` and `--version`. [`clap::Error::exit`]
+/// After a usage error, such as an unknown key in the file, and for `--help` and `--version`. [`print_and_exit`]
 /// prints the message and exits with the right status.
 pub fn try_parse<T: CommandFactory + FromArgMatches>(
     args: impl IntoIterator<Item = OsString>,
@@ -83,15 +85,69 @@ pub fn try_parse_for_server<T: CommandFactory + FromArgMatches>(
     T::from_arg_matches(&matches).map_err(|error| error.format(&mut T::command()))
 }
 
+/// Like [`clap::Error::exit`], but escapes the control characters of what the user has typed.
+pub fn print_and_exit(mut error: clap::Error) -> ! {
+    if error.use_stderr()
+        && let Some(message) = escape_error(&mut error)
+    {
+        let _ = io::stderr().write_all(message.as_bytes());
+        std::process::exit(error.exit_code());
+    }
+    error.exit()
+}
+
+/// Returns the escaped message, without colors, or `None` if there is nothing to escape.
+fn escape_error(error: &mut clap::Error) -> Option<String> {
+    let original = error.to_string();
+    // Escape the arguments first, because clap drops escape sequences when it renders plain text.
+    let arguments = Vec::from_iter(error.context().filter_map(|(kind, value)| match value {
+        ContextValue::String(text) => Some((kind, escape_control_chars(text))),
+        _ => None,
+    }));
+    for (kind, text) in arguments {
+        error.insert(kind, ContextValue::String(text));
+    }
+    let escaped = escape_message(&error.to_string());
+    (escaped != original).then_some(escaped)
+}
+
+/// Names the variable or the file that has an invalid value. clap names only the flag, which the user has not typed.
+fn add_source_of_value(mut error: clap::Error, command: &Command, file: Option<&Path>) -> clap::Error {
+    let (Some(ContextValue::String(usage)), Some(ContextValue::String(value))) =
+        (error.get(ContextKind::InvalidArg), error.get(ContextKind::InvalidValue))
+    else {
+        return error;
+    };
+    let long = usage.trim_start_matches('-').split([' ', '[', '=']).next();
+    let mut args = command.get_arguments().chain(command.get_subcommands().flat_map(Command::get_arguments));
+    let Some(arg) = args.find(|arg| arg.get_long() == long) else { return error };
+    let has_value = |text: &str| text == value || split_list(text).any(|item| item == value);
+    let source = match (arg.get_env(), file) {
+        (Some(name), _) if read_env_var_for_flag(arg).is_some_and(|text| has_value(&text.to_string_lossy())) => {
+            name.display().to_string()
+        }
+        (_, Some(path)) if arg.get_default_values().iter().any(|text| has_value(&text.to_string_lossy())) => {
+            format!("the configuration file {path:?}")
+        }
+        _ => return error,
+    };
+    let tip = format!("this value is set in {source}");
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    error
+}
+
 fn match_all_sources(
     mut command: Command,
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<ArgMatches, clap::Error> {
     let args = normalize_list_flags(&mut command, args)?;
-    if let Some((path, source)) = find_config_path(&command, &args) {
-        command = with_defaults_from_file(command, &path, source)?;
+    let file = find_config_path(&command, &args);
+    if let Some((path, source)) = &file {
+        command = with_defaults_from_file(command, path, *source)?;
     }
-    let matches = with_list_defaults_from_env(with_grammar(command.clone())).try_get_matches_from(args)?;
+    let matches = with_list_defaults_from_env(with_grammar(command.clone()))
+        .try_get_matches_from(args)
+        .map_err(|error| add_source_of_value(error, &command, file.as_ref().map(|(path, _)| path.as_path())))?;
     values::check_all(&command, &matches).map_err(|why| command.error(ErrorKind::ValueValidation, why))?;
     Ok(matches)
 }
@@ -217,8 +273,6 @@ fn with_defaults_from_file(mut command: Command, path: &Path, source: ValueSourc
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
-
     use clap::Parser;
 
     use super::*;
@@ -232,6 +286,8 @@ mod tests {
         name: String,
         #[arg(long, short, value_delimiter = ',')]
         join: Vec<String>,
+        #[arg(long, value_name = "N")]
+        count: Option<u8>,
         words: Vec<String>,
     }
 
@@ -278,9 +334,20 @@ mod tests {
     }
 
     #[test]
+    fn an_invalid_value_is_escaped_and_names_its_file() {
+        let file = file("count = \"5\\r\"");
+        let message = escape_error(&mut run(&file, &[]).unwrap_err()).unwrap();
+        assert!(message.contains(r"'5\r'") && message.contains(file.path().to_str().unwrap()), "{message}");
+        let message = escape_error(&mut run(&file, &["--count", "\x1b]0;t\x07"]).unwrap_err()).unwrap();
+        assert!(message.contains(r"'\u{1b}]0;t\u{7}'") && !message.contains("is set in"), "{message}");
+        assert_eq!(escape_error(&mut run(&file, &["--count", "x"]).unwrap_err()), None);
+    }
+
+    #[test]
     fn an_unknown_key_a_wrong_type_and_a_missing_file_are_refused_by_name() {
         assert!(run(&file("nmae = 'x'"), &[]).unwrap_err().to_string().contains("--nmae"));
         assert!(run(&file("[name]\nx = 1"), &[]).unwrap_err().to_string().contains("`name`"));
+        assert!(run(&file("n\0=\0"), &[]).unwrap_err().to_string().contains("NUL byte"));
         let gone = try_parse::<Probe>(["probe", "--config", "/nonexistent/muster.toml"].map(OsString::from));
         assert!(gone.unwrap_err().to_string().contains("/nonexistent/muster.toml"));
     }

@@ -102,6 +102,8 @@ impl Kind {
     pub fn find_mistake(self, text: &str, source: Source) -> Option<Mistake> {
         let text = match self {
             Self::Switch | Self::Quantity | Self::Password => return None,
+            // This spelling is verbatim, so that a user with any name can log in.
+            Self::Login if source == Source::Flag && text.contains(':') => return None,
             Self::Login => trim_credential(text, source).split(':').next().unwrap_or_default(),
             Self::Name | Self::List | Self::ClusterName | Self::Path => text,
         };
@@ -193,9 +195,8 @@ pub fn read_credential_file(path: &Path) -> io::Result<String> {
     let text = text::read_file(path, text::MAX_SETTINGS_BYTES)?;
     let mut lines = text.lines();
     let first = lines.next().unwrap_or_default();
-    if text.contains('\0') {
-        Err(io::Error::other("it contains a NUL byte; save the text as UTF-8"))
-    } else if lines.any(|line| !line.trim().is_empty()) {
+    text::refuse_nul(text.as_bytes())?;
+    if lines.any(|line| !line.trim().is_empty()) {
         Err(io::Error::other("it has more than one line"))
     } else if first.is_empty() {
         Err(io::Error::other("it is empty"))
@@ -214,6 +215,7 @@ pub fn read_config_file(
     kind_of: impl Fn(&str) -> Option<Kind>,
 ) -> Result<BTreeMap<String, String>, ConfigError> {
     let text = text::read_file(path, text::MAX_SETTINGS_BYTES)?;
+    text::refuse_nul(text.as_bytes())?;
     // The parser's own message shows the line, which may have a password.
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
         let position = error.span().map_or(0, |span| span.start);

@@ -58,6 +58,17 @@ pub fn decode(bytes: &[u8]) -> io::Result<Cow<'_, str>> {
     }
 }
 
+/// Refuses a NUL byte in text that cannot have one. It usually comes from UTF-16 without a byte order mark.
+///
+/// # Errors
+/// With [`io::ErrorKind::InvalidData`], as for malformed text.
+pub fn refuse_nul(text: &[u8]) -> io::Result<()> {
+    if text.contains(&0) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "it contains a NUL byte; save the text as UTF-8"));
+    }
+    Ok(())
+}
+
 /// Removes one final `\n` or `\r\n`, which editors and `echo` add to a password or a token.
 pub fn without_final_newline(text: &str) -> &str {
     text.strip_suffix("\r\n").or_else(|| text.strip_suffix('\n')).unwrap_or(text)

@@ -172,6 +172,8 @@ def read_config_file(path: str) -> dict[str, str]:
 
 
 def _parse_toml(text: str) -> dict[str, object]:
+    if "\0" in text:
+        raise ValueError("it contains a NUL byte; save the text as UTF-8")
     if text.count(".") > _MAX_DOTS:
         raise ValueError(f"it has more than {_MAX_DOTS} dots, so it may be nested too deeply")
     try:

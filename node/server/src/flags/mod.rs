@@ -373,7 +373,7 @@ pub fn parse() -> Flags {
     {
         help.exit();
     }
-    try_parse(std::env::args_os()).unwrap_or_else(|error| error.exit())
+    try_parse(std::env::args_os()).unwrap_or_else(|error| muster_common::flags::print_and_exit(error))
 }
 
 /// Parses the given arguments.

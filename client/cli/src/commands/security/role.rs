@@ -6,7 +6,7 @@ use muster_client::api::users::{Access, Change, KeyspaceKind, Permission, Scope}
 use muster_client::api::{ErrorCode, Key};
 
 use crate::all_keys;
-use crate::commands::security::user::{apply_auth_change, print_confirmation};
+use crate::commands::security::user::{apply_auth_change, parse_new_name, print_confirmation};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -32,7 +32,10 @@ enum RoleCommand {
     /// List the roles and their permissions. This is the default
     List,
     /// Add a role without permissions
-    Add { name: String },
+    Add {
+        #[arg(value_parser = parse_new_name)]
+        name: String,
+    },
     /// Delete a role, and take it from all users
     #[command(visible_alias = "delete")]
     Del { name: String },

@@ -8,6 +8,7 @@ use muster_client::api::Key;
 use muster_client::api::quantity::Span;
 use muster_client::api::users::{Access, Change, KeyspaceKind, Permission, Scope};
 use muster_client::{Client, Consistency};
+use muster_common::settings::{Kind, Source};
 use muster_common::text;
 
 use crate::all_keys;
@@ -39,6 +40,7 @@ enum UserCommand {
     /// Add a user
     Add {
         /// The name of the user
+        #[arg(value_parser = parse_new_name)]
         name: String,
         /// Create the user without a password. The user then needs a profile, or a client certificate whose common name
         /// is the user's name
@@ -209,6 +211,14 @@ impl NewUser {
     }
 }
 
+/// Parses the name of a new user or role. The other commands take any name, because such a name may exist already.
+pub(super) fn parse_new_name(name: &str) -> Result<String, String> {
+    match Kind::Name.find_mistake(name, Source::Flag) {
+        Some(mistake) => Err(mistake.to_string()),
+        None => Ok(name.to_owned()),
+    }
+}
+
 fn allow_prefixes(access: Access, prefixes: &[Key]) -> impl Iterator<Item = Permission> {
     prefixes.iter().flat_map(move |prefix| {
         [KeyspaceKind::Kv, KeyspaceKind::Ring].map(|keyspace| Permission {
@@ -299,14 +309,25 @@ fn read_first_line(input: impl Read) -> io::Result<String> {
         None => Err(io::Error::other("it is empty")),
         Some(_) if input.limit() == 0 => Err(io::Error::other("its first line is too long")),
         // Nobody could type this password, or pass it in a flag or a variable.
-        Some(line) if line.contains('\0') => Err(io::Error::other("it contains a NUL byte; save the text as UTF-8")),
-        Some(line) => Ok(line),
+        Some(line) => text::refuse_nul(line.as_bytes()).map(|()| line),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_new_name_is_checked() {
+        let parse = |words: &[&str]| {
+            let words = ["muster"].iter().chain(words).map(Into::into);
+            muster_common::flags::try_parse::<crate::Cli>(words).is_ok()
+        };
+        for (name, is_valid) in [("o'brien", true), ("\"bob\"", false), ("eve\r", false), ("eve ", false)] {
+            assert_eq!([parse(&["user", "add", name]), parse(&["role", "add", name])], [is_valid; 2], "{name:?}");
+            assert!(parse(&["-u", &format!("{name}:pw"), "user", "del", name]), "{name:?}");
+        }
+    }
 
     #[test]
     fn a_new_password_has_no_byte_order_mark_and_no_newline() {
