@@ -25,6 +25,16 @@ const MAX_FIELD_INPUT: u64 = 128 << 10;
 const KNOWN_FORMATS: &str =
     "`import` reads the output of `muster export`, `muster list -o json`, `consul kv export` and `etcdctl get -w json`";
 
+/// What surrounds an object.
+#[derive(Default, Clone, Copy, PartialEq)]
+pub(super) enum Place {
+    #[default]
+    Top,
+    List,
+    /// The field `kvs` of etcd's response.
+    EtcdResponse,
+}
+
 /// An object of the file, with the fields that an export does not have.
 #[derive(Default)]
 pub(super) struct Object {
@@ -34,30 +44,36 @@ pub(super) struct Object {
     /// Whether the object has `mod_revision`, which is etcd's spelling.
     pub(super) is_from_etcd: bool,
     pub(super) has_lease: bool,
+    pub(super) place: Place,
 }
 
-/// Calls `each` for every object. An error of `each` gets the position of that object's end.
-pub(super) fn for_each_object(source: impl Read, mut each: impl FnMut(Object) -> io::Result<()>) -> io::Result<()> {
+/// Calls `each` for every object. An error of `each` gets the position of that object's end. Returns whether the
+/// file says that it lists only some of the keys.
+pub(super) fn for_each_object(source: impl Read, mut each: impl FnMut(Object) -> io::Result<()>) -> io::Result<bool> {
     let budget = Cell::new(MAX_FIELD_INPUT);
     let source = BufReader::new(Budgeted { source: text::Decoder::new(source), budget: &budget });
     let mut json = serde_json::Deserializer::from_reader(source);
-    let mut is_empty = true;
+    let mut objects = Objects { each: &mut each, budget: &budget, place: Place::Top, is_partial: false };
     // `end` skips whitespace, and fails if anything follows.
     while let Err(error) = json.end() {
         if error.is_io() {
             return Err(explain(error));
         }
-        Objects { each: &mut each, budget: &budget }.deserialize(&mut json).map_err(explain)?;
-        is_empty = false;
+        objects.deserialize(&mut json).map_err(explain)?;
     }
-    if is_empty { Err(io::Error::other("the file is empty")) } else { Ok(()) }
+    Ok(objects.is_partial)
 }
 
 fn explain(error: serde_json::Error) -> io::Error {
+    // serde_json appends the position, where it would read as a part of the advice.
+    let (message, position) = (error.to_string(), format!("line {} column {}", error.line(), error.column()));
+    let cause = message.strip_suffix(&format!(" at {position}")).unwrap_or(&message);
+    let is_malformed_text = error.io_error_kind() == Some(io::ErrorKind::InvalidData);
     io::Error::other(match error.classify() {
         Category::Syntax => format!("invalid JSON: {error}. {KNOWN_FORMATS}"),
         Category::Eof => format!("the file is truncated in line {}", error.line()),
-        Category::Data | Category::Io => error.to_string(),
+        Category::Io if is_malformed_text || error.line() == 0 => cause.to_owned(),
+        Category::Data | Category::Io => format!("{position}: {cause}"),
     })
 }
 
@@ -70,6 +86,7 @@ struct Budgeted<'a, R> {
 impl<R: Read> Read for Budgeted<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let length = self.source.read(buffer)?;
+        text::refuse_nul(&buffer[..length])?;
         let left = self.budget.get().checked_sub(length as u64);
         self.budget.set(left.ok_or_else(|| io::Error::other("a field is larger than any key or value may be"))?);
         Ok(length)
@@ -80,6 +97,8 @@ impl<R: Read> Read for Budgeted<'_, R> {
 struct Objects<'a> {
     each: &'a mut dyn FnMut(Object) -> io::Result<()>,
     budget: &'a Cell<u64>,
+    place: Place,
+    is_partial: bool,
 }
 
 impl<'de> DeserializeSeed<'de> for &mut Objects<'_> {
@@ -98,12 +117,17 @@ impl<'de> Visitor<'de> for &mut Objects<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        let outer = self.place;
+        if outer == Place::Top {
+            self.place = Place::List;
+        }
         while list.next_element_seed(&mut *self)?.is_some() {}
+        self.place = outer;
         Ok(())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
-        let mut object = Object::default();
+        let mut object = Object { place: self.place, ..Object::default() };
         let mut names = Vec::new();
         while let Some(name) = fields.next_key::<String>()? {
             if names.contains(&name) {
@@ -145,11 +169,16 @@ impl Objects<'_> {
             "crc32" => record.crc32 = fields.next_value()?,
             "flags" => object.flags = fields.next_value()?,
             "mod_revision" => object.is_from_etcd = fields.next_value::<Option<IgnoredAny>>()?.is_some(),
-            "lease" => object.has_lease = fields.next_value::<Option<IgnoredAny>>()?.is_some(),
-            "kvs" => fields.next_value_seed(self)?,
+            "lease" => object.has_lease = fields.next_value::<Option<serde_json::Value>>()?.is_some_and(|id| id != 0),
+            "more" => self.is_partial |= fields.next_value::<Option<bool>>()? == Some(true),
+            "kvs" => {
+                self.place = Place::EtcdResponse;
+                fields.next_value_seed(&mut *self)?;
+                self.place = object.place;
+            }
             // What a listing says about its keys and itself.
             "create_revision" | "modify_revision" | "version" | "node" | "revision" | "staleness_ms" | "header"
-            | "count" | "more" => drop(fields.next_value::<IgnoredAny>()?),
+            | "count" => drop(fields.next_value::<IgnoredAny>()?),
             _ => return Err(de::Error::custom(format!("{KNOWN_FORMATS}; none has the field `{name:.40}`"))),
         }
         Ok(())
@@ -166,7 +195,7 @@ impl Objects<'_> {
             siblings.push(record);
             Ok(())
         };
-        fields.next_value_seed(&mut Objects { each, budget: self.budget })?;
+        fields.next_value_seed(&mut Objects { each, budget: self.budget, place: Place::Top, is_partial: false })?;
         Ok(siblings)
     }
 }

@@ -4,8 +4,8 @@
 //! |---|---|---|---|
 //! | an export, `muster list -o json`, or a person | `text` or `base64` | text | as the field says |
 //! | an export of 4.3 or 5.0 | its header, which demands a checksum | text | `value`, in base64 |
-//! | `consul kv export` | `flags` | text | `value`, in base64 |
-//! | `etcdctl get -w json` | `mod_revision` | base64 | `value`, in base64, and absent if empty |
+//! | `consul kv export` | `flags`, in a list | text | `value`, in base64 |
+//! | `etcdctl get -w json` | `mod_revision`, in `kvs` | base64 | `value`, in base64, and absent if empty |
 //! | the ring of a backup | its magic number | | |
 //!
 //! Any other `value` is ambiguous, because words such as `prod` and `true` are valid base64.
@@ -20,14 +20,16 @@ use muster_client::api::backup::{END, RingRecord, RingSibling, read_frame, read_
 use muster_client::api::kv::{Value, checked_content_type};
 use muster_client::api::users::KeyspaceKind;
 
-use super::json::{self, Object};
+use super::json::{self, Object, Place};
 use crate::commands::backups::export::lines::{ExportedValue, FORMAT, KeyLine, Record};
 
 /// The flags with which Consul's clients mark the keys of a lock and of a semaphore.
 const CONSUL_LOCK_FLAGS: [f64; 2] = [0x2ddc_cbc0_58a5_0c18_u64 as f64, 0xe0f6_9a2b_aa41_4de0_u64 as f64];
 
 const AMBIGUOUS_VALUE: &str = "`value` could be text or base64. Rename the field to `text` or `base64`, or add --base64 \
-    for the lines of an export of 4.3 or 5.0. Leave the output of Consul and etcdctl as it is. The object ends";
+    for the lines of an export of 4.3 or 5.0. Leave the output of Consul and etcdctl as it is";
+const AMBIGUOUS_ETCD_RECORD: &str = "outside of etcd's response, `key` and `value` could be text or base64. Import the \
+    output of `etcdctl get -w json` as it is";
 
 type Invalid = Box<dyn Error + Send + Sync>;
 
@@ -51,6 +53,8 @@ pub(super) struct Summary {
     pub(super) skipped: usize,
     /// The number of keys that lose Consul's flags.
     pub(super) flagged: usize,
+    /// Whether etcd has cut the listing short.
+    pub(super) is_partial: bool,
 }
 
 /// Reads a file in one of the JSON formats. The keys that `each` gets are valid only if the whole call succeeds.
@@ -59,14 +63,16 @@ pub(super) fn read_json(source: &mut dyn Read, options: ReadOptions, each: EachK
     if options.to_ring {
         reader.summary.keyspace = KeyspaceKind::Ring;
     }
-    json::for_each_object(source, |object| reader.read(object).map_err(io::Error::other)?.map_or(Ok(()), &mut *each))?;
+    let is_partial = json::for_each_object(source, |object| {
+        reader.read(object).map_err(io::Error::other)?.map_or(Ok(()), &mut *each)
+    })?;
     match reader.part {
         Part::Export { .. } => Err(io::Error::other("the export is truncated: its last line is missing")),
         // Importing it would erase each value.
         _ if reader.etcd_has_values == Some(false) => {
             Err(io::Error::other("no key has a value; run `etcdctl get` without --keys-only"))
         }
-        _ => Ok(reader.summary),
+        _ => Ok(Summary { is_partial, ..reader.summary }),
     }
 }
 
@@ -153,10 +159,14 @@ impl JsonReader {
     }
 
     fn read_key(&mut self, object: Object) -> Result<Option<KeyLine>, Invalid> {
-        let Object { mut record, flags, is_from_etcd, has_lease } = object;
+        let Object { mut record, flags, is_from_etcd, has_lease, place } = object;
+        // A tool that takes a record out of its listing may also have decoded it.
+        if is_from_etcd && place != Place::EtcdResponse {
+            return Err(AMBIGUOUS_ETCD_RECORD.into());
+        }
         let is_base64 = self.options.is_base64
             || is_from_etcd
-            || flags.is_some()
+            || (flags.is_some() && place == Place::List)
             || matches!(self.part, Part::Export { format: 1, .. });
         let mut key = record.key.take().ok_or("missing field `key`")?;
         let siblings = std::mem::take(&mut record.siblings).into_iter().map(|sibling| decode_value(sibling, is_base64));

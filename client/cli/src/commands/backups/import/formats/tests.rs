@@ -15,7 +15,7 @@ const CONSUL: &str = r#"[
 ]"#;
 const ETCD: &str = r#"{"header":{"cluster_id":14841639068965178418,"revision":5},"kvs":[
     {"key":"YXBwL2NvbG9y","create_revision":2,"mod_revision":2,"version":1,"value":"Ymx1ZQ=="},
-    {"key":"YXBwL2VtcHR5","create_revision":3,"mod_revision":3,"version":1},
+    {"key":"YXBwL2VtcHR5","create_revision":3,"mod_revision":3,"version":1,"lease":0},
     {"key":"YXBwL2xlYXNlZA==","create_revision":4,"mod_revision":4,"version":1,"value":"eA==","lease":7587900062502213383}
 ],"count":3}"#;
 
@@ -111,7 +111,8 @@ fn every_cut_and_every_flipped_bit_is_noticed() {
     let file = export(&lines, KeyspaceKind::Kv);
     assert_eq!(read(&file).unwrap(), lines);
     for at in 0..file.len() - 1 {
-        assert!(read(&file[..at]).is_err(), "cut at {at}");
+        // An empty file is an empty listing.
+        assert!(at == 0 || read(&file[..at]).is_err(), "cut at {at}");
         for bit in 0..8 {
             let mut corrupt = file.clone();
             corrupt[at] ^= 1 << bit;
@@ -150,6 +151,8 @@ fn listings_are_read_without_their_leases_and_locks() {
     assert_reads(listed, &[line("mode", b"prod"), line(b"a/\xff", b"\xff\0")], &summary);
     let summary = Summary { skipped: 2, flagged: 1, ..summary };
     assert_reads(CONSUL, &[line("app/", b""), line("app/größe <", b"\xff\0")], &summary);
+    assert_reads("", &[], &Summary::default());
+    assert_reads(r#"{"kvs":[],"more":true}"#, &[], &Summary { is_partial: true, ..Summary::default() });
     assert_reads("[]", &[], &Summary::default());
     assert_reads(r#"{"header":{"revision":5}}"#, &[], &Summary::default());
 }
@@ -166,7 +169,7 @@ fn a_refusal_names_its_cause() {
     for (file, expected) in [
         (&br#"{"key":"mode","value":"prod"}"#[..], "could be text or base64"),
         (br#"{"muster_export":2,"keyspace":"kv"}{"key":"a","value":"prod"}"#, "could be text or base64"),
-        (b"{\"key\":\"a\",\"text\":\"\"}\n\n{\"key\":\"b\",\"base64\":\"green\"}", "name the field `text` at line 3"),
+        (b"{\"key\":\"a\",\"text\":\"\"}\n\n{\"key\":\"b\",\"base64\":\"green\"}", "line 3 column 28: invalid base64"),
         (br#"{"key":"a","text":"b","base64":"Nw=="}"#, "more than one"),
         (br#"{"key":"a","text":"b","text":"c"}"#, "duplicate field `text`"),
         (br#"{"key":"a","text":8080}"#, "expected a string"),
@@ -179,10 +182,13 @@ fn a_refusal_names_its_cause() {
         (br#"[{"key":"a","flags":0,"value":""},"#, "truncated"),
         (b"{\"key\":\"a\",\"text\":\"gr\xf6\xdfe\"}", "line 1 is not valid UTF-8"),
         (b"app/color\nblue\n", "`etcdctl get -w json`"),
-        (b" \r\n", "the file is empty"),
+        (br#"{"key":"app/flag","mod_revision":2,"value":"true"}"#, "`etcdctl get -w json` as it is"),
+        (br#"[{"kvs":[]},{"key":"app/flag","mod_revision":2,"value":"true"}]"#, "`etcdctl get -w json` as it is"),
+        (br#"[] {"key":"mode","flags":0,"value":"prod"}"#, "could be text or base64"),
+        (b"{\0}\0", "NUL byte; save the text as UTF-8"),
     ] {
         let error = read(file).unwrap_err();
-        assert!(error.contains(expected), "{}: {error}", file.escape_ascii());
+        assert!(error.contains(expected) && !error.contains("UTF-8 at line"), "{}: {error}", file.escape_ascii());
     }
 }
 
@@ -191,7 +197,7 @@ fn endless_and_deeply_nested_input_is_refused() {
     for (start, filler, expected) in [
         ("", b'[', "recursion limit"),
         ("", b' ', "larger than"),
-        ("", b'\0', "invalid JSON"),
+        ("", b'\0', "NUL byte"),
         ("{\"", b'a', "larger than"),
         ("{\"key\":", b'[', "recursion limit"),
         ("{\"header\":", b'[', "larger than"),
