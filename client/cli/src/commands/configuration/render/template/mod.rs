@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use minijinja::syntax::SyntaxConfig;
 use minijinja::value::{Rest, ValueKind, ValueOrKwargs};
-use minijinja::{AutoEscape, Environment, Error, ErrorKind, Output, State, UndefinedBehavior, Value};
+use minijinja::{AutoEscape, Environment, Error, ErrorKind, Output, State, UndefinedBehavior, Value, filters};
 use muster_client::api::settings::Switch;
 use muster_common::text;
 
@@ -91,6 +91,7 @@ fn new_environment() -> Result<Environment<'static>, Error> {
     environment.set_formatter(format_value);
     environment.set_fuel(Some(TEMPLATE_FUEL));
     add_checked_filters(&mut environment);
+    add_selecting_filters(&mut environment);
     environment.add_filter("fromjson", json::parse_json);
     environment.add_filter("bool", parse_bool);
     environment.add_filter("quote", quote_for_shell);
@@ -110,11 +111,14 @@ fn new_environment() -> Result<Environment<'static>, Error> {
         }
     }
 
-    // The `source` module inserts the calls of these three. A condition yields only its truth, because a result costs fuel
-    // by its size.
-    environment.add_filter("__condition", |value: Value| {
-        value.is_true() && !value.as_str().is_some_and(|text| text.trim().eq_ignore_ascii_case("false"))
-    });
+    // The `source` module inserts the calls of these three. A true value yields only its truth, because a result costs fuel
+    // by its size. An empty one stays as it is, because `and` returns it.
+    environment.add_filter(
+        "__condition",
+        |value: Value| {
+            if value.is_true() { Value::from(is_true(&value)) } else { value }
+        },
+    );
     environment.add_function("__ordered", |state: &mut State<'_, '_>, chain: Rest<Value>| {
         chain.windows(3).step_by(2).try_fold(true, |holds, link| {
             Ok::<_, Error>(holds && is_ordered(state, &link[0], link[1].as_str().unwrap_or_default(), &link[2])?)
@@ -122,6 +126,41 @@ fn new_environment() -> Result<Environment<'static>, Error> {
     });
     environment.add_filter("__assigned", check_assigned);
     Ok(environment)
+}
+
+/// Returns whether `value` holds as a condition.
+fn is_true(value: &Value) -> bool {
+    value.is_true() && !value.as_str().is_some_and(|text| text.trim().eq_ignore_ascii_case("false"))
+}
+
+/// Makes `select` and its relatives agree with `if` when they are given no test.
+fn add_selecting_filters(environment: &mut Environment<'static>) {
+    fn or_condition(test: Option<String>) -> Option<Cow<'static, str>> {
+        Some(test.map_or(Cow::Borrowed("__condition"), Cow::Owned))
+    }
+    environment.add_test("__condition", |value: Value| is_true(&value));
+    for name in ["select", "reject"] {
+        let filter = if name == "select" { filters::select } else { filters::reject };
+        environment.add_filter(
+            name,
+            move |state: &mut State<'_, '_>, items: Value, test: Option<String>, rest: Rest<ValueOrKwargs>| {
+                filter(state, items, or_condition(test), rest)
+            },
+        );
+    }
+    for name in ["selectattr", "rejectattr"] {
+        let filter = if name == "selectattr" { filters::selectattr } else { filters::rejectattr };
+        environment.add_filter(
+            name,
+            move |state: &mut State<'_, '_>,
+                  items: Value,
+                  path: String,
+                  test: Option<String>,
+                  rest: Rest<ValueOrKwargs>| {
+                filter(state, items, Cow::Owned(path), or_condition(test), rest)
+            },
+        );
+    }
 }
 
 /// Replaces the [`CHECKED_FILTERS`] with versions that first check their arguments.

@@ -126,6 +126,10 @@ impl Rewriter<'_> {
                 self.visit_condition(&choice.test_expr);
                 self.visit_all([&choice.true_expr].into_iter().chain(&choice.false_expr));
             }
+            Expr::BinOp(binary) if matches!(binary.op, BinOpKind::ScAnd) => {
+                self.visit_condition(&binary.left);
+                self.visit(&binary.right);
+            }
             Expr::BinOp(binary) => {
                 use BinOpKind::{Gt, Gte, Lt, Lte};
                 self.visit_all([&binary.left, &binary.right]);
@@ -188,7 +192,11 @@ impl Rewriter<'_> {
     fn visit_assigned(&mut self, value: &Expr<'_>, namespace: &str, unchanged: Option<&str>) {
         use BinOpKind::{Add, Mul, ScAnd, ScOr};
         match value {
-            Expr::BinOp(binary) if matches!(binary.op, Add | Mul | ScAnd | ScOr) => {
+            Expr::BinOp(binary) if matches!(binary.op, ScAnd) => {
+                self.visit_condition(&binary.left);
+                self.visit_assigned(&binary.right, namespace, unchanged);
+            }
+            Expr::BinOp(binary) if matches!(binary.op, Add | Mul | ScOr) => {
                 // minijinja bounds how deeply sums nest, but not products.
                 let unchanged = unchanged.filter(|_| !matches!(binary.op, Mul));
                 self.visit_assigned(&binary.left, namespace, unchanged);

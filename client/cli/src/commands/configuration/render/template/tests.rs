@@ -64,6 +64,13 @@ fn the_text_false_is_false_in_every_condition() {
             (&format!("{{% for it in [1] if {condition} %}}yes{{% else %}}no{{% endfor %}}"), "no"),
         ]);
     }
+    assert_renders(&[
+        ("{% set on = keys.flag and keys.workers %}{{ on }} {{ keys.flag and true }}", "false false"),
+        ("{% set ns = namespace() %}{% set ns.on = keys.flag and 1 %}{{ ns.on }}", "false"),
+        ("{{ keys.workers and 'a' }}{{ '' | trim and 'b' }}{{ 'c' if keys.missing else 'd' }}", "ad"),
+        ("{{ [keys.flag, '', 'a'] | select | join }} {{ [keys.flag, 'a'] | reject | join }}", "a false"),
+        ("{{ [keys] | selectattr('flag') | list }} {{ [keys] | rejectattr('flag') | list | length }}", "[] 1"),
+    ]);
 }
 
 #[test]
