@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
 use uuid::Uuid;
 
 use crate::archive::ArchiveStatus;
@@ -399,6 +400,7 @@ pub struct Config {
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ConfigValue {
     /// The new value, written as in the flag of the same name.
+    #[serde(deserialize_with = "deserialize_setting")]
     pub value: String,
 }
 
@@ -406,6 +408,15 @@ impl ConfigValue {
     /// Creates a request to set `value`.
     pub fn new(value: impl Into<String>) -> Self {
         Self { value: value.into() }
+    }
+}
+
+/// Also accepts the numbers and booleans of [`Config`], so that a client can send back what it has read.
+fn deserialize_setting<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    match Value::deserialize(deserializer)? {
+        Value::String(text) => Ok(text),
+        value @ (Value::Number(_) | Value::Bool(_)) => Ok(value.to_string()),
+        _ => Err(serde::de::Error::custom("`value` must be a string, a number or a boolean")),
     }
 }
 

@@ -198,3 +198,14 @@ async fn the_fields_of_a_sibling_are_accepted() {
         put.header("muster-context", read["context"].as_str().unwrap()).ok().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_settings_of_the_cluster_are_accepted() {
+    let scene = Scene::start().await;
+    let read = scene.get("/cluster/config").await;
+    for (name, value) in read.as_object().unwrap() {
+        let body = json!({"value": value}).to_string();
+        let put = scene.cluster.http.put(scene.url(&format!("/cluster/config/{name}")), body);
+        assert_eq!(put.ok().await.json::<Value>(), read, "{name}");
+    }
+}
