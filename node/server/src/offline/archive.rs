@@ -28,10 +28,7 @@ pub(super) struct CommandRuntime(Option<Runtime>);
 
 impl CommandRuntime {
     pub(super) fn new() -> io::Result<Self> {
-        // A simulation has only one thread.
-        let runtime =
-            if cfg!(simulated) { Builder::new_current_thread().enable_time().build() } else { Runtime::new() };
-        Ok(Self(Some(runtime?)))
+        Ok(Self(Some(create_runtime()?)))
     }
 
     pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
@@ -44,6 +41,11 @@ impl Drop for CommandRuntime {
     fn drop(&mut self) {
         self.0.take().into_iter().for_each(Runtime::shutdown_background);
     }
+}
+
+/// Creates the runtime of an offline command. A simulation has only one thread.
+pub(super) fn create_runtime() -> io::Result<Runtime> {
+    if cfg!(simulated) { Builder::new_current_thread().enable_time().build() } else { Runtime::new() }
 }
 
 /// Runs the command, and prints its results as text or as lines of JSON.

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::LOADED_POSITION;
+use crate::offline::archive::create_runtime;
 use crate::service::ring::REPLICATION_FACTOR;
 
 /// How many bytes of records the restore writes before it waits for the disk. Each record counts as at least
@@ -39,7 +40,7 @@ pub(super) fn restore_ring_records(
     records: impl Iterator<Item = io::Result<RingRecord>>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (layout, member) = create_layout(storage, world::uuid(), node, name)?;
-    tokio::runtime::Runtime::new()?.block_on(async {
+    create_runtime()?.block_on(async {
         let store = storage.open_ring(member, Instant::now(), Arc::default()).await?;
         let mut merges = Vec::new();
         let mut bytes = 0;
