@@ -242,7 +242,7 @@ async fn concurrent_values_are_mentioned_beside_the_value() {
         let output = run(&[&["ring", "--endpoint", &node.address], args].concat()).await;
         (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
     };
-    let hint = "muster: it's has 2 concurrent writes; to see all: muster ring get 'it'\\''s' --siblings\n";
+    let hint = "muster: it's has 2 concurrent writes; to see all: muster ring get \"it's\" --siblings\n";
     assert_eq!(ring(&["get", "it's"]).await, ("red".to_owned(), hint.to_owned()));
     assert_eq!(ring(&["put", "it's", "v"]).await, ("stored it's on 2 of 3 owners\n".to_owned(), hint.to_owned()));
     let (shown, _) = ring(&["get", "k", "--siblings"]).await;

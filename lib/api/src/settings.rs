@@ -155,7 +155,7 @@ mod tests {
             ("history_size", "1024MiB", "1GiB", "1023KiB"),
             ("check_interval", "1000ms", "1s", "auto"),
             ("scrub_rate", "1048576", "1MiB", "0"),
-            ("auto_rebuild", "off", "off", "false"),
+            ("auto_rebuild", "false", "off", "maybe"),
             ("auto_rebuild", "on", "on", ""),
         ] {
             let normalize = ALL.iter().find(|setting| setting.name == name).unwrap().normalize;
