@@ -132,7 +132,7 @@ fn the_exports_of_5_0_are_read_whole() {
     lines[3].latest.content_type = Some("image/png".to_owned());
     let file = include_str!("../../../../../testdata/exports/5.0-kv.jsonl");
     assert_reads(file, &lines, &Summary { keys: 4, ..Summary::default() });
-    assert!(read(file.replace("Ymx1ZQ==", "prod").as_bytes()).unwrap_err().starts_with("checksum mismatch"));
+    assert!(read(file.replace("Ymx1ZQ==", "prod").as_bytes()).unwrap_err().contains("checksum mismatch"));
 
     let mut lines = [line("cart", b"pears"), line("session", b"open")];
     lines[0].siblings.push(ExportedValue { content_type: Some("text/plain".to_owned()), ..content(b"apples") });
