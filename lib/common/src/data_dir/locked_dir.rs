@@ -47,8 +47,19 @@ struct Shared {
 
 #[derive(Debug)]
 struct Locks {
-    dir: File,
-    file: File,
+    dir: LockedFile,
+    file: LockedFile,
+}
+
+/// Releases the lock on a file when it is dropped. Closing the file would not be enough, because a child process shares
+/// the lock from its `fork` until its `exec`.
+#[derive(Debug)]
+pub struct LockedFile(pub File);
+
+impl Drop for LockedFile {
+    fn drop(&mut self) {
+        let _: Result<_, _> = self.0.unlock();
+    }
 }
 
 /// The path of a data directory no longer leads to the directory that the server has locked.
@@ -121,12 +132,12 @@ impl LockedDir {
         let locks = self.0.locks.lock();
         let is_unlinked = |file: &File| file.metadata().is_ok_and(|metadata| metadata.nlink() == 0);
         // Some file systems don't count the links of a directory.
-        is_unlinked(&locks.dir) || (is_unlinked(&locks.file) && !self.given_path_leads_to(&locks.dir))
+        is_unlinked(&locks.dir.0) || (is_unlinked(&locks.file.0) && !self.given_path_leads_to(&locks.dir.0))
     }
 
     /// Returns whether the directory still exists, but the user's path no longer leads to it. Blocks.
     pub fn is_displaced(&self) -> bool {
-        let is_in_place = self.given_path_leads_to(&self.0.locks.lock().dir);
+        let is_in_place = self.given_path_leads_to(&self.0.locks.lock().dir.0);
         !is_in_place && !self.is_deleted()
     }
 
@@ -213,14 +224,14 @@ impl Locks {
         if let Err(fs::TryLockError::WouldBlock) = dir.try_lock() {
             return Err(ErrorKind::WouldBlock.into());
         }
-        Ok(Self { dir, file: lock_file_in(path)? })
+        Ok(Self { dir: LockedFile(dir), file: lock_file_in(path)? })
     }
 }
 
-fn lock_file_in(dir: &Path) -> io::Result<File> {
+fn lock_file_in(dir: &Path) -> io::Result<LockedFile> {
     let file = File::options().create(true).truncate(false).read(true).write(true).open(dir.join(LOCK_FILE))?;
     file.try_lock()?;
-    Ok(file)
+    Ok(LockedFile(file))
 }
 
 /// Returns whether `path` names the open `file`, which is not so once the file was deleted, moved or replaced.
@@ -269,6 +280,16 @@ mod tests {
         drop(dir.clone());
         fs::remove_file(given.join(LOCK_FILE)).unwrap();
         assert_eq!(LockedDir::lock(&given).unwrap_err().kind(), ErrorKind::WouldBlock);
+        drop(dir);
+        LockedDir::lock(&given).unwrap();
+    }
+
+    #[test]
+    fn a_descriptor_in_a_child_process_does_not_keep_the_lock() {
+        let (_parent, given, dir) = locked();
+        let locks = dir.0.locks.lock();
+        let _inherited = [&locks.dir, &locks.file].map(|file| file.0.try_clone().unwrap());
+        drop(locks);
         drop(dir);
         LockedDir::lock(&given).unwrap();
     }

@@ -13,6 +13,8 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
+use muster_common::data_dir::LockedFile;
+
 pub(crate) use self::error::CorruptData;
 pub use self::error::{KEEP_DATA_DIR, OpenError};
 use self::layout::LOCK;
@@ -78,12 +80,12 @@ pub fn remove_path_if_exists(path: &Path) -> io::Result<()> {
 }
 
 /// Locks a directory until the file is dropped.
-pub(crate) fn lock_dir(dir: &Path) -> Result<File, OpenError> {
+pub(crate) fn lock_dir(dir: &Path) -> Result<LockedFile, OpenError> {
     let path = dir.join(LOCK);
     let file = File::options().create(true).truncate(false).read(true).write(true).open(&path);
     let file = file.map_err(|error| OpenError::io("open", &path, error))?;
     match file.try_lock() {
-        Ok(()) => Ok(file),
+        Ok(()) => Ok(LockedFile(file)),
         Err(TryLockError::WouldBlock) => Err(OpenError::locked(dir)),
         Err(TryLockError::Error(error)) => Err(OpenError::io("lock", &path, error)),
     }

@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use muster_common::data_dir::LockedFile;
+
 use super::key_count::KeyCounters;
 use crate::corruption::CorruptionMarks;
 use crate::engine::{Engine, foreign, precheck};
@@ -34,7 +36,7 @@ pub(crate) struct Generation {
     /// Whether to delete the directory when this value is dropped.
     delete_on_drop: AtomicBool,
     /// Held until the engine is closed, because `lsm-tree` does not lock its directory itself.
-    _lock: File,
+    _lock: LockedFile,
     reservation: Reservation,
 }
 
