@@ -54,14 +54,17 @@ pub(super) fn for_each_object(source: impl Read, mut each: impl FnMut(Object) ->
     let source = BufReader::new(Budgeted { source: text::Decoder::new(source), budget: &budget });
     let mut json = serde_json::Deserializer::from_reader(source);
     let mut objects = Objects { each: &mut each, budget: &budget, place: Place::Top, is_partial: false };
+    let mut is_empty = true;
     // `end` skips whitespace, and fails if anything follows.
     while let Err(error) = json.end() {
         if error.is_io() {
             return Err(explain(error));
         }
         objects.deserialize(&mut json).map_err(explain)?;
+        is_empty = false;
     }
-    Ok(objects.is_partial)
+    // An export that fails at its start leaves an empty file.
+    if is_empty { Err(io::Error::other("the file is empty")) } else { Ok(objects.is_partial) }
 }
 
 fn explain(error: serde_json::Error) -> io::Error {

@@ -111,8 +111,7 @@ fn every_cut_and_every_flipped_bit_is_noticed() {
     let file = export(&lines, KeyspaceKind::Kv);
     assert_eq!(read(&file).unwrap(), lines);
     for at in 0..file.len() - 1 {
-        // An empty file is an empty listing.
-        assert!(at == 0 || read(&file[..at]).is_err(), "cut at {at}");
+        assert!(read(&file[..at]).is_err(), "cut at {at}");
         for bit in 0..8 {
             let mut corrupt = file.clone();
             corrupt[at] ^= 1 << bit;
@@ -151,7 +150,6 @@ fn listings_are_read_without_their_leases_and_locks() {
     assert_reads(listed, &[line("mode", b"prod"), line(b"a/\xff", b"\xff\0")], &summary);
     let summary = Summary { skipped: 2, flagged: 1, ..summary };
     assert_reads(CONSUL, &[line("app/", b""), line("app/größe <", b"\xff\0")], &summary);
-    assert_reads("", &[], &Summary::default());
     assert_reads(r#"{"kvs":[],"more":true}"#, &[], &Summary { is_partial: true, ..Summary::default() });
     assert_reads("[]", &[], &Summary::default());
     assert_reads(r#"{"header":{"revision":5}}"#, &[], &Summary::default());
@@ -185,6 +183,7 @@ fn a_refusal_names_its_cause() {
         (br#"{"key":"app/flag","mod_revision":2,"value":"true"}"#, "`etcdctl get -w json` as it is"),
         (br#"[{"kvs":[]},{"key":"app/flag","mod_revision":2,"value":"true"}]"#, "`etcdctl get -w json` as it is"),
         (br#"[] {"key":"mode","flags":0,"value":"prod"}"#, "could be text or base64"),
+        (b" \r\n", "the file is empty"),
         (b"{\0}\0", "NUL byte; save the text as UTF-8"),
     ] {
         let error = read(file).unwrap_err();
