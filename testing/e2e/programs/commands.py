@@ -161,6 +161,7 @@ def users(ctl):
     ctl("auth enable", "Authentication Enabled")
     ctl("auth status --user root:secret", "Authentication Status: true\n.*")
     ctl("put app/a 1", ".*user name is empty", fails=True)
+    ctl("watch app/a", "watch was canceled .*", fails=True)
     ctl("put app/a 1 --user alice:wrong", ".*invalid user ID or password", fails=True)
     ctl("put app/a 1 --user alice:secret", "OK")
     ctl("put other 1 --user alice:secret", ".*permission denied", fails=True)

@@ -64,6 +64,9 @@ pub(super) const VERSION: &str = "3.6.0";
 const MAX_WAIT: Duration = Duration::from_secs(7);
 /// How often a call with the `hasleader` flag checks whether there is a leader again.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long the stream of an unauthenticated client stays open after its watch was rejected. etcd's Go client deadlocks
+/// if the stream ends before it has passed the rejection on.
+const REJECTED_WATCH_LINGER: Duration = Duration::from_secs(1);
 /// The size limit for each request in a client stream. It is enough for a watch request with two maximum-length keys.
 const MAX_STREAMED_REQUEST_BYTES: usize = 64 << 10;
 /// The request size limit for an unauthenticated client.
@@ -312,7 +315,11 @@ async fn authorize_and_run_call<R>(
             // Waiting would needlessly count against the limit on in-flight requests.
             let wait = if codec == Codec::Json { Duration::ZERO } else { MAX_WAIT };
             match Box::pin(tokio::time::timeout(wait, responses.next())).await {
-                Ok(Some(rejection)) => Reply::One(rejection?.concat().into()),
+                Ok(Some(rejection)) if codec == Codec::Json => Reply::One(rejection?.concat().into()),
+                Ok(Some(rejection)) => {
+                    let linger = futures_util::stream::pending().take_until(sleep(REJECTED_WATCH_LINGER));
+                    Reply::Many(futures_util::stream::iter([Ok(rejection?)]).chain(linger).boxed_local())
+                }
                 Ok(None) | Err(_) => return Err(denial.into()),
             }
         }
