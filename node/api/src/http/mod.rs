@@ -35,7 +35,7 @@ use actix_web::{FromRequest, HttpMessage, HttpRequest, HttpResponse};
 use error::ApiError;
 use muster_api::ErrorCode;
 use muster_api::kv::Consistency;
-use muster_store::model::ReadError;
+use muster_store::model::{Freshness, ReadError};
 use percent_encoding::percent_decode;
 use query::Query;
 pub(super) use routes::metrics::Metrics;
@@ -91,14 +91,15 @@ async fn authorize<T>(
     denials::confirm(app, || confirmation_timeout(request), check).await
 }
 
-/// Returns how long a request may wait for this node to catch up before it is denied, or `None` for a local read.
+/// Returns how long a request may wait for this node to catch up before it is denied, or `None` for a local read that
+/// accepts data of any age.
 fn confirmation_timeout(request: &HttpRequest) -> Option<Duration> {
     use Route::*;
     let is_local = is_read_request(request)
         && match Route::match_path(request.uri().path())?.0 {
             Key | Keys | History => Query::parse(request.query_string())
                 .and_then(|mut query| query.take_freshness(Consistency::Linearizable))
-                .is_ok_and(|freshness| !freshness.linearizable),
+                .is_ok_and(|freshness| freshness == Freshness::default()),
             RingKey | RingKeys | Watch | RevisionAt | Leases | Lease | Lock | Check | Backup => false,
             _ => true,
         };

@@ -105,6 +105,7 @@ async fn a_follower_allows_what_an_acknowledged_grant_allows() {
         "PUT /kv/k v",
         "DELETE /kv/k",
         "GET /kv/k",
+        "GET /kv/k?max_staleness=1ms",
         "GET /kv?prefix=k",
         "GET /history/k",
         "GET /watch?key=k",
@@ -203,6 +204,8 @@ async fn a_node_without_a_leader_denies_only_local_reads() {
     for (path, credentials, status) in [
         ("/kv/k?consistency=linearizable&timeout=50ms", &*token, 503),
         ("/kv/k?consistency=linearizable&timeout=50ms", "", 503),
+        ("/kv/k?max_staleness=1h&timeout=50ms", &token, 503),
+        ("/kv/k?min_revision=1&timeout=50ms", &token, 503),
         ("/watch?key=k&timeout=50ms", &token, 503),
         ("/d/k?timeout=50ms", &token, 503),
         ("/kv/k?consistency=local", &token, 403),
