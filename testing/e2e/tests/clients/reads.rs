@@ -9,7 +9,7 @@ use muster_api::ErrorBody;
 use muster_client::{Client, Consistency, Error};
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Cluster, eventually};
+use muster_e2e::{Cluster, Process, binaries, eventually};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,6 +46,18 @@ async fn without_a_quorum_only_a_local_read_succeeds_and_the_others_say_so() {
     assert!(refused.contains("add --consistency local") && !refused.contains("Consistency::Local"), "{refused}");
     let local = muster(&[&get[..], &["--consistency", "local"]].concat()).await.exits(0);
     assert!(local.out == "v" && local.err.contains("may be stale"), "{}", local.err);
+    for keys in ["k", "--prefix=k"] {
+        let watch = ["-e", &cluster.endpoint(0), "watch", keys, "--initial", "--consistency", "local", "--", "false"];
+        let said = muster(&watch).await.exits(1).err;
+        assert!(said.contains("may be stale"), "{said}");
+    }
+
+    let (endpoint, dir) = (cluster.endpoint(0), cluster.directory("conf"));
+    let args = ["-e", &endpoint, "--timeout", "600ms", "render", "app/", dir.to_str().unwrap(), "--watch"];
+    let mut render = Process::new("render", binaries::program("muster"), args.map(str::to_owned));
+    render.spawn();
+    eventually("the cache warns", SOON, async || render.has_logged("is stale").then_some(())).await;
+    assert!(!render.has_logged("Consistency::Local"), "{}", render.run_log());
 }
 
 #[tokio::test(flavor = "multi_thread")]

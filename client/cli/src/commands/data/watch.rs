@@ -15,7 +15,7 @@ use muster_client::{Client, Entry, Error};
 use tokio::io::AsyncWriteExt;
 
 use crate::child::{GracePeriod, SupervisedCommand, TerminationSignals};
-use crate::commands::data::list::to_item;
+use crate::commands::data::list::{to_item, warn_if_stale};
 use crate::connect::ConsistencyArgs;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
@@ -141,13 +141,17 @@ impl Watch {
         client: &Client,
     ) -> Result<(BoxStream<'static, Result<Entry, Error>>, u64), Error> {
         if let Some(key) = &self.key {
-            let entry = client.get(key).await?;
+            let entry = client.get(key).await?.inspect(|entry| warn_if_stale(client, entry.read));
             let revision = entry.as_ref().map_or(client.revision(), |entry| entry.read.revision);
             return Ok((stream::iter(entry.map(Ok)).boxed(), revision));
         }
-        let list = client.list(self.prefix.clone().unwrap_or_default()).page_size(MAX_PAGE).await?;
+        let mut list = client.list(self.prefix.clone().unwrap_or_default()).page_size(MAX_PAGE).await?;
         let revision = list.revision();
-        Ok((list.boxed(), revision))
+        let first_page = list.next_page().await?.unwrap_or_default();
+        if let Some(entry) = first_page.first() {
+            warn_if_stale(client, entry.read);
+        }
+        Ok((stream::iter(first_page).map(Ok).chain(list).boxed(), revision))
     }
 
     /// Returns the next event. If the cluster is replaced, this reports it and watches the new cluster from then on.

@@ -153,7 +153,11 @@ impl CacheFeeder {
 
     /// Marks the contents as stale, and publishes `error` if an operator must fix it. A failure that keeps repeating is
     /// logged only once.
-    fn report_failure(&self, error: CacheError, is_first_attempt: bool) {
+    fn report_failure(&self, mut error: CacheError, is_first_attempt: bool) {
+        // A cache always loads with a linearizable read, so its user cannot follow the advice to read locally.
+        if let CacheError::Request(Error::Refused { can_read_locally, .. }) = &mut error {
+            *can_read_locally = false;
+        }
         let needs_intervention = match &error {
             CacheError::Request(error) => error.needs_intervention(),
             CacheError::EmptyCluster { .. } | CacheError::RolledBack { .. } => true,
