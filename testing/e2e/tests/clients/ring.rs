@@ -160,7 +160,9 @@ async fn a_complete_list_has_the_writes_that_an_owner_missed() {
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     assert!(list(&cluster).await.exits(5).out.contains("new"), "it prints the keys that it has found");
-    assert_eq!(cluster.http.get(at(&cluster, 2, "/d")).expect(503).await.error().code, ErrorCode::TooFewCopies);
+    let refusal = cluster.http.get(at(&cluster, 2, "/d")).expect(503).await;
+    assert_eq!(refusal.error().code, ErrorCode::TooFewCopies);
+    assert!(refusal.text().contains("partial=true"), "{refusal:?}");
     let partial: RingKeys = cluster.http.get(at(&cluster, 2, "/d?partial=true")).ok().await.json();
     assert!(!partial.complete && !partial.missing_slots.is_empty(), "{partial:?}");
 }

@@ -88,7 +88,7 @@ fn headers() -> Vec<(&'static str, ObjectBuilder, &'static str)> {
         (
             "Muster-Siblings",
             number(),
-            "How many values the key has, if there is more than one: clients have written at the same time.",
+            "How many values and deletes the key has, if more than one: clients have written at the same time.",
         ),
         ("Muster-Copies", text(), "How many owners of the key certainly have this, and how many there are: `2/3`."),
         (

@@ -146,7 +146,7 @@ fn build_multipart_siblings_response(versions: &[Version]) -> HttpResponse {
 
 /// List keys of the ring.
 ///
-/// It fails with 503 unless a quorum of each slot's owners responds.
+/// It fails with 503 unless a quorum of each slot's owners responds. With `partial=true`, it lists the rest instead.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/d", tag = "ring", operation_id = "listRingKeys",
     params(params::RingListing),
@@ -171,7 +171,8 @@ pub(super) async fn list_ring_keys(app: &AppState, request: &HttpRequest) -> Res
     allow()?;
     if !missing.is_empty() && !allows_partial {
         let message = format!(
-            "too few owners of {} of the ring's slots responded, so the listing could omit keys or include deleted ones",
+            "too few owners of {} of the ring's slots responded, so the listing could omit keys or include deleted \
+             ones; to accept that, add `partial=true`",
             missing.len()
         );
         return Err(ApiError::new(ErrorCode::TooFewCopies, message));
