@@ -112,6 +112,7 @@ impl From<Error> for Failure {
         };
         let status = exit_status_for(&error);
         let hint = match status {
+            _ if matches!(error, Error::Refused { was_applied: true, .. }) => "",
             Status::OutcomeUnknown => {
                 "\nThe change may have taken effect. Read the key, or check `muster status`, before you repeat it."
             }

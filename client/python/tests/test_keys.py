@@ -137,11 +137,15 @@ def test_history(client: Client, key: str) -> None:
     assert next(client.history(key, revision=second.revision)).value == b"b"
 
 
-def test_an_applied_transaction_without_results_is_not_reported_as_refused(client: Client, key: str) -> None:
+def test_an_applied_transaction_without_results_is_not_reported_as_refused(
+    client: Client, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG", "muster_client")
     reads = [Operation.get(key)] * 40
     with pytest.raises(muster_client.MusterError, match="was applied at revision") as applied:
         client.txn(then=[Operation.put(key, "v" * 2**20), *reads])
     assert applied.value.maybe_applied
+    assert caplog.text.count("do not repeat its writes") == 1, "the client does not retry"
     with pytest.raises(muster_client.MusterError, match="reads more than") as refused:
         client.txn(then=[Operation.put(key + "never", ""), *reads])
     assert not refused.value.maybe_applied

@@ -451,6 +451,7 @@ impl Client {
             endpoint: node.to_string(),
             retry_after: None,
             can_read_locally: false,
+            was_applied: false,
         };
         AttemptError { unsent: !may_be_applied, cause: Cause::Other, error }
     }
@@ -567,6 +568,9 @@ impl RetryState {
     /// Decides what to do after an error. If a node rejects the session of a write that may already have been applied,
     /// the outcome is still unknown, so the client retries on another node.
     pub(crate) fn decide_retry(&self, request: &Request, error: &Error, may_be_applied: bool) -> RetryDecision {
+        if matches!(error, Error::Refused { was_applied: true, .. }) {
+            return RetryDecision::GiveUp;
+        }
         match retry::decide_retry(error, request.is_idempotent, self.count) {
             RetryDecision::GiveUp if may_be_applied && retry::is_session_rejection(error) => {
                 RetryDecision::TryAnotherNode

@@ -91,6 +91,8 @@ pub enum Error {
         retry_after: Option<Duration>,
         /// Whether the node could serve this read with [`Consistency::Local`](crate::Consistency::Local).
         can_read_locally: bool,
+        /// Whether the node has applied this transaction, and only failed to return its results.
+        was_applied: bool,
     },
     /// No node responded in time.
     #[error("no node responded: {}", format_failed_attempts(tried))]
@@ -269,6 +271,7 @@ mod tests {
             endpoint: "http://h:1".to_owned(),
             retry_after: None,
             can_read_locally: false,
+            was_applied: false,
         };
         let said = refused.with_unknown_outcome().to_string();
         assert!(said.starts_with("it is unknown"), "{said}");

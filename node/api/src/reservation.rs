@@ -196,6 +196,13 @@ pub(crate) async fn read_events_now(
     watcher.read_batch(|| Some(EventReservation::new(app, client, admission))).await
 }
 
+/// Describes a transaction that was applied, but whose results could not be read because of `why`.
+pub(crate) fn no_results_message(revision: u64, why: &str) -> String {
+    // Advice follows a semicolon. It is meant for a read, and would lead to a second write here.
+    let why = why.split_once("; ").map_or(why, |(cause, _advice)| cause);
+    format!("the transaction was applied at revision {revision}, but has no results ({why}); do not repeat its writes")
+}
+
 #[cfg(test)]
 mod tests {
     use muster_listener::Budget;

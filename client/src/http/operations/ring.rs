@@ -254,6 +254,7 @@ impl RingClient {
             endpoint,
             retry_after: None,
             can_read_locally: false,
+            was_applied: false,
         })
     }
 

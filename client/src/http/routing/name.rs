@@ -53,6 +53,7 @@ impl Client {
             endpoint: node.to_string(),
             retry_after: None,
             can_read_locally: false,
+            was_applied: false,
         };
         let ask = |path: &str| Request {
             cluster: request.cluster,

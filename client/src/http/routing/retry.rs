@@ -78,6 +78,7 @@ mod tests {
             endpoint: String::new(),
             retry_after: None,
             can_read_locally: false,
+            was_applied: false,
         }
     }
 

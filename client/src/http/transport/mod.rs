@@ -586,6 +586,7 @@ impl Response {
             outcome: if writes { error.outcome.unwrap_or(otherwise) } else { Outcome::NotApplied },
             retry_after: self.header_number("retry-after").map(Duration::from_secs),
             can_read_locally: error.local_read_advice.is_some(),
+            was_applied: writes && error.code == ErrorCode::Internal && self.header_number(header::REVISION).is_some(),
             endpoint: self.endpoint,
         }
     }

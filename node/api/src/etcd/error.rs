@@ -9,6 +9,7 @@ use muster_store::model::{AccessError, ReadError, Rejection, WriteError};
 use crate::admission::AdmissionRefusal;
 use crate::gate::Denial;
 use crate::limits::Overloaded;
+use crate::reservation::no_results_message;
 
 /// Converts an error of the store or of a service. `From` is not possible, because both types belong to other crates.
 pub(crate) trait ToStatus {
@@ -175,8 +176,10 @@ impl ToStatus for WriteError {
             WriteError::Rejected(rejection) => rejection.to_status(),
             WriteError::Read(error) => error.to_status(),
             WriteError::NoResults(revision, error @ ReadError::Storage(_)) => {
-                let why = error.to_status().message;
-                Status::new(Code::Unknown, format!("the transaction was applied at revision {revision}: {why}"))
+                Status::new(Code::Unknown, no_results_message(revision, &error.to_status().message))
+            }
+            WriteError::NoResults(revision, error) => {
+                Status::new(Code::Unknown, no_results_message(revision, &error.to_string()))
             }
             WriteError::NoLeader(_) => Status::NO_LEADER,
             WriteError::Unknown => Status::TIMEOUT,
@@ -184,10 +187,9 @@ impl ToStatus for WriteError {
             WriteError::DiskFull(_) => Status::NO_SPACE,
             WriteError::Stopping => Status::STOPPED,
             WriteError::NotReady(why) => unavailable_status(&why),
-            WriteError::NoResults(..)
-            | WriteError::ConditionFailed { .. }
-            | WriteError::IdempotencyMismatch
-            | WriteError::UnknownSession => Status::new(Code::Unknown, self.to_string()),
+            WriteError::ConditionFailed { .. } | WriteError::IdempotencyMismatch | WriteError::UnknownSession => {
+                Status::new(Code::Unknown, self.to_string())
+            }
         }
     }
 }

@@ -284,7 +284,7 @@ impl From<WriteError> for ApiError {
             // The write was applied, so it gets no status that clients take for a refusal, whatever the cause is.
             WriteError::NoResults(revision, error) => {
                 let Self { message: why, cause, .. } = Self::from(error);
-                let message = format!("the transaction was applied at revision {revision}, but has no results: {why}");
+                let message = crate::reservation::no_results_message(revision, &why);
                 return Self { cause, ..Self::new(ErrorCode::Internal, message) }.at_revision(revision);
             }
             WriteError::IdempotencyMismatch => ErrorCode::IdempotencyMismatch,

@@ -112,7 +112,9 @@ async fn an_applied_transaction_whose_results_do_not_fit_has_an_unknown_outcome(
     assert_eq!((response.error().outcome, response.revision()), (Some(Outcome::Unknown), before + 1));
 
     let run = muster_reading(&["--endpoint", &cluster.endpoint(0), "txn"], txn.to_string().as_bytes()).await;
-    assert!(run.exits(6).err.contains(&applied_at(2)));
+    let said = run.exits(6).err;
+    assert!(said.contains(&applied_at(2)) && said.contains("do not repeat its writes"), "{said}");
+    assert!(!said.contains("split it") && !said.contains("may have taken effect"), "{said}");
     assert_eq!(cluster.http.get(cluster.nodes[0].url("/kv/count")).ok().await.text(), "2", "retries add nothing");
 
     let mut success: Vec<RequestOp> = vec![prefix("etcd").into(); 70];
@@ -120,4 +122,5 @@ async fn an_applied_transaction_whose_results_do_not_fit_has_an_unknown_outcome(
     let error =
         client.call_unary::<Done>(Method::Txn, &TxnRequest { success, ..Default::default() }).await.unwrap_err();
     assert!(error.code == Code::Unknown && error.message.contains(&applied_at(3)), "{error}");
+    assert!(error.message.ends_with("do not repeat its writes") && !error.message.contains("split it"), "{error}");
 }

@@ -236,16 +236,19 @@ class Call:
             error = TemporaryProxyError(str(error), maybe_applied=error.maybe_applied)
         # `Retry-After` counts whole seconds, which is too long to wait for an election.
         retry_after = response.header_number("retry-after") if error.code == "overloaded" else None
-        self.handle_failure(attempt, error, now, retry_after or 0)
+        was_applied = writes and error.code == "internal" and "muster-revision" in response.headers
+        self.handle_failure(attempt, error, now, retry_after or 0, is_final=was_applied)
         return False
 
-    def handle_failure(self, attempt: Attempt, error: MusterError, now: float, retry_after: float = 0) -> None:
+    def handle_failure(
+        self, attempt: Attempt, error: MusterError, now: float, retry_after: float = 0, *, is_final: bool = False
+    ) -> None:
         """Schedules the next attempt, or raises the error of the call."""
         logger.debug("%s %s failed: %s", self._request.method, self._request.path, error)
         self._in_flight.remove(attempt)
         if isinstance(error, NoResponseError) and error.cause is Cause.DESCRIPTORS:
             error = UnavailableError(str(error))
-        step = next_step(error, self._failures)
+        step = Next.GIVE_UP if is_final else next_step(error, self._failures)
         if self._write_id and error.code == "conflict":
             if not self.maybe_applied and not error.maybe_applied:
                 self._fall_back_to_idempotency_key(now)
