@@ -134,11 +134,8 @@ impl Backups {
             None
         };
         let is_fenced = self.keyspace.check_not_fenced().is_err();
-        if is_fenced && let Some(other) = self.guard.find_member_with_longer_log().await {
-            return Err(ReadError::NotReady(format!(
-                "this node may lack the last writes of its fenced cluster, because {other} has a longer log; run \
-                 `muster backup --stale` with that node as --endpoint"
-            )));
+        if is_fenced {
+            self.check_has_acknowledged_writes().await?;
         }
         let storage = self.storage.clone();
         // The thread keeps the permit, because it goes on after the client has given up.
@@ -167,6 +164,22 @@ impl Backups {
             }
         });
         Ok((revision, stream::poll_fn(move |cx| written.poll_recv(cx))))
+    }
+
+    /// Fails unless the log of this fenced node is sure to have every write that its cluster has acknowledged.
+    async fn check_has_acknowledged_writes(&self) -> Result<(), ReadError> {
+        let why = match self.guard.find_member_with_longer_log().await {
+            Ok(None) => return Ok(()),
+            Ok(Some(other)) => {
+                format!("{other} has a longer log; run `muster backup --stale` with that node as --endpoint")
+            }
+            Err(silent) => format!(
+                "it must compare its log with a majority of the voters, and could not ask {}; start them, or run \
+                 `muster-node recover --isolated` on a copy of each data directory that is left",
+                silent.join(", ")
+            ),
+        };
+        Err(ReadError::NotReady(format!("this node may lack the last writes of its fenced cluster, because {why}")))
     }
 }
 

@@ -402,6 +402,10 @@ async fn the_ring_comes_back_from_the_archive_and_the_last_writes_from_the_fence
     for key in ["acknowledged", "in-doubt"] {
         assert_eq!(it.cli(B.start, &format!("get last/{key}")).await.exits(0).out, "x");
     }
+    // One voter of three cannot tell whether it has every acknowledged write.
+    it.all.nodes[1..A.end].iter_mut().for_each(Node::kill);
+    let refused = it.all.http.get(it.all.nodes[0].url("/backup")).query("stale", true).expect(503).await.text();
+    assert!(["could not ask", "n1", "n2", "recover --isolated"].iter().all(|part| refused.contains(part)), "{refused}");
     it.rejoin(0).await;
     it.wait_until_doctor_says(B.start, "-last-copy").await;
 }

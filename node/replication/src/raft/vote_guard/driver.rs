@@ -369,10 +369,19 @@ impl VoteGuard {
 
     /// Returns the name of the member whose log ends last, by term and then by index, if that is later than this node's
     /// log. Members that do not respond are left out.
-    pub async fn find_member_with_longer_log(&self) -> Option<String> {
-        let records = self.query_members_for_own_records().await.responses;
-        let (id, record) = records.into_iter().max_by_key(|(_, record)| record.last_entry)?;
-        (record.last_entry > self.context.storage.log().bounds().last).then(|| self.context.view.name(id))
+    ///
+    /// # Errors
+    /// Returns the names of the voters that did not respond, unless the others are a majority. Only a majority is sure
+    /// to have every committed entry.
+    pub async fn find_member_with_longer_log(&self) -> Result<Option<String>, Vec<String>> {
+        let Context { view, storage, .. } = &self.context;
+        let RecallRound { me, voters, responses, .. } = self.query_members_for_own_records().await;
+        let silent = Vec::from_iter(voters.iter().filter(|id| **id != me && !responses.contains_key(*id)));
+        if !silent.is_empty() && silent.len() * 2 >= voters.len() {
+            return Err(silent.into_iter().map(|id| view.name(*id)).collect());
+        }
+        let longest = responses.into_iter().max_by_key(|(_, record)| record.last_entry);
+        Ok(longest.filter(|(_, record)| record.last_entry > storage.log().bounds().last).map(|(id, _)| view.name(id)))
     }
 
     /// Queries the other voters, and the live nodes that belong to this cluster.
