@@ -95,6 +95,8 @@ async fn the_backup_of_an_isolated_copy_replaces_only_a_named_cluster() {
     let dir = production.nodes[new].dir().display().to_string();
     let replace = async |flag: &str, file: &str| muster(&["restore", flag, file, "--data-dir", &dir]).await;
     assert!(replace("--replace", &mended).await.exits(1).err.contains("--replace=ID"));
+    let own = copy.status(0).await.cluster_id.unwrap();
+    assert!(replace(&format!("--replace={own}"), &mended).await.exits(1).err.contains("the copy's own"));
     assert!(!Path::new(&dir).join("restoring").exists());
     replace("--replace=", &mended).await.exits(2);
     assert!(replace("--replace", &original).await.exits(0).out.contains(&format!("It replaces cluster {id}.")));

@@ -100,7 +100,9 @@ pub enum RestoreError {
     /// The backup does not tell which cluster to replace.
     #[error(
         "this is the backup of an isolated copy, so name the cluster to replace with --replace=ID; nothing was changed. \
-         `muster status NODE` shows the id of a running cluster, and `muster verify FILE` that of a backup's cluster"
+         The id in this file is the copy's own, and would fence no node. For the original cluster's id, run `muster \
+         verify` on a backup that it made itself, `muster archive status` on its archive, or `muster status` on one of \
+         its nodes"
     )]
     UnknownPredecessor,
     /// The data directory is in use or already holds data, and is unchanged.
@@ -162,7 +164,8 @@ pub(crate) struct LoadedRestore {
     is_secured: bool,
     /// The cluster that made the backup, unless that was etcd or an isolated copy.
     origin: Option<Uuid>,
-    is_from_isolated_copy: bool,
+    /// The id of the isolated copy that made the backup, if one did.
+    isolated_copy: Option<Uuid>,
     /// A human-readable description.
     pub(crate) description: String,
     /// The revision at which the store continues.
@@ -262,8 +265,8 @@ fn restore_into_data_dir(
         load_source(&head, source, node, how, flags).map_err(|source| RestoreError::Load { file: file.into(), source })
     });
     // The mark of an isolated copy is at the end of the backup.
-    let loaded = loaded.and_then(|loaded| match how.purpose.replace.as_deref() {
-        Some([]) if loaded.is_from_isolated_copy => Err(RestoreError::UnknownPredecessor),
+    let loaded = loaded.and_then(|loaded| match how.purpose.replace.as_deref().zip(loaded.isolated_copy) {
+        Some((named, copy)) if named.is_empty() || named.contains(&copy) => Err(RestoreError::UnknownPredecessor),
         Some(_) | None => Ok(loaded),
     });
     let loaded = loaded.inspect_err(|error| {
@@ -488,7 +491,8 @@ fn load_source(
     let has_users = storage.state().subscribe_users().borrow().enabled;
     let data = RestoredData { id, predecessors, cluster_id, is_unauthenticated, has_users };
     let origin = head.cluster.filter(|_| !is_isolated);
-    Ok(LoadedRestore { data, is_secured, origin, is_from_isolated_copy: is_isolated, description, revision })
+    let isolated_copy = head.cluster.filter(|_| is_isolated);
+    Ok(LoadedRestore { data, is_secured, origin, isolated_copy, description, revision })
 }
 
 /// Whether the restored cluster follows the one that made the backup. `--restore-if-empty` gives no flag, and does.
