@@ -14,6 +14,7 @@ const MAX_EXTRA_LAG_MS: u64 = 9_000;
 const MAX_RING_DELAY: Duration = Duration::from_secs(120);
 const ADVICE: &str = "Writes continue, but may be only on the nodes' disks. If uploads fail, check the store, \
     --archive and the AWS_* variables. See docs/reference/backups.md.";
+const RING_ADVICE: &str = "A save of the ring needs a quorum for every slot; see `muster status ring`.";
 
 impl Report<'_> {
     pub(super) fn check_restoration(&mut self, evidence: &Evidence) {
@@ -119,7 +120,8 @@ fn nodes_by_access(evidence: &Evidence, has_access: bool) -> Vec<&str> {
 
 fn advice_for_error(archive: &ArchiveStatus, evidence: &Evidence) -> String {
     if archive.has_access != Some(false) {
-        return ADVICE.to_owned();
+        let is_ring_at_fault = archive.error.as_ref().is_some_and(|error| error.contains("cannot read the ring"));
+        return if is_ring_at_fault { RING_ADVICE } else { ADVICE }.to_owned();
     }
     let has_failing_follower =
         node_statuses(evidence).flat_map(|it| &it.archive).any(|it| it.has_access.is_none() && it.error.is_some());

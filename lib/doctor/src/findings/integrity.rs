@@ -135,7 +135,7 @@ impl Report<'_> {
                     format!("{node} keeps {} MiB of quarantined data", integrity.quarantined_bytes.div_ceil(1 << 20));
                 let advice = "After a recovery, a restore or --abandon-data, it may have writes that the cluster lacks. \
                     Once `muster cluster check` passes and you miss no data, you can delete `set-aside-*` in its \
-                    data directory.";
+                    data directory, except for directories that end in `-last-copy`.";
                 self.add(Code::QUARANTINED_DATA.note(what, advice).about(&status.name));
             }
         }

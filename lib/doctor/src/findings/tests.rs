@@ -699,6 +699,12 @@ fn an_overdue_copy_of_the_ring_is_a_warning() {
         let warning = diagnose(&evidence).into_iter().find(|finding| finding.code == Code::ARCHIVE_BEHIND);
         assert_eq!(warning.map(|it| it.what).as_deref(), expected);
     }
+
+    let mut evidence = well();
+    let error = Some("failed to save the ring to the archive a: cannot read the ring: 9 slots are unavailable".into());
+    change(&mut evidence, 1, |status| status.archive = Some(ArchiveStatus { error, ..Default::default() }));
+    let warning = diagnose(&evidence).into_iter().find(|finding| finding.code == Code::ARCHIVE_FAILING).unwrap();
+    assert!(warning.advice.contains("muster status ring") && !warning.advice.contains("AWS_"), "{warning:?}");
 }
 
 #[test]

@@ -71,7 +71,8 @@ async fn the_advice_of_recover_keeps_the_ring_data_of_all_survivors() {
     succeed(&cluster, "cluster retire n5 --abandon-data").await;
 
     succeed(&cluster, "cluster check").await;
-    assert!(run(&cluster, "doctor").await.out.contains("`set-aside-*`"));
+    let report = run(&cluster, "doctor").await.out;
+    assert!(report.contains("`set-aside-*`") && report.contains("`-last-copy`"), "{report}");
     for entry in cluster.nodes.iter().flat_map(|node| fs::read_dir(node.dir()).unwrap().flatten()) {
         if entry.file_name().to_string_lossy().starts_with("set-aside-") {
             fs::remove_dir_all(entry.path()).unwrap();
