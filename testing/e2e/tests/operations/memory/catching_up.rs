@@ -34,7 +34,9 @@ async fn a_follower_with_128_mib_catches_up_and_replays_its_log() {
 
     for title in ["catching up", "replaying the log"] {
         let follower = &mut small.cluster.nodes[0];
-        follower.kill();
+        if follower.is_running() {
+            follower.kill();
+        }
         follower.spawn();
         eventually("the follower has all keys", 10 * SOON, async || {
             assert!(follower.is_running(), "the node was killed by {title}");

@@ -168,7 +168,9 @@ impl SmallNode {
 
 impl Drop for SmallNode {
     fn drop(&mut self) {
-        self.cluster.nodes[0].kill();
+        if self.cluster.nodes[0].is_running() {
+            self.cluster.nodes[0].kill();
+        }
         let _: Result<_, _> = fs::remove_dir(&self.group);
     }
 }
