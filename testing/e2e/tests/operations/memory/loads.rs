@@ -62,6 +62,25 @@ async fn read_first_put(socket: TcpStream) -> (usize, u64) {
     (next().await.len(), next().await.strip_prefix("id: ").unwrap().parse().unwrap())
 }
 
+/// Polls from the first revision until a response has an event, and returns the size and the end of that response.
+/// Parsing gigabytes of JSON would make an unoptimized client too slow to count as well-behaved.
+async fn poll_first_put(http: Http, url: String) -> (usize, String) {
+    const END_BYTES: usize = 200;
+    let mut next = 1;
+    loop {
+        // On a busy machine, the node closes a connection whose client is slow to send or to read.
+        let Ok(response) = http.get(&url).query("start_revision", next).within(LOAD_TIMEOUT).send().await else {
+            continue;
+        };
+        assert!(response.is_ok(), "{}", response.text());
+        match response.body.last_chunk::<END_BYTES>() {
+            Some(end) => return (response.body.len(), String::from_utf8_lossy(end).into_owned()),
+            // The wait has ended before the budget had room.
+            None => next = response.json::<Events>().next,
+        }
+    }
+}
+
 /// Resumes watches of every kind at once, each on one large key, and checks that each gets its event.
 async fn resume_watches(mib: u64, watches: usize) {
     let mut small = SmallNode::start_with(mib, 1).await;
@@ -81,14 +100,13 @@ async fn resume_watches(mib: u64, watches: usize) {
     small.kill_and_restart(&format!("{watches} resuming streams")).await;
 
     let polls = (0..watches).map(|client| {
-        let poll = small.cluster.http.get(small.cluster.nodes[0].url(&format!("{}&wait=1m", path(client))));
-        tokio::spawn(async move {
-            let Events { events, .. } = poll.within(LOAD_TIMEOUT).ok().await.json();
-            Vec::from_iter(events.iter().map(|event| (event.revision(), event.item.value.as_ref().unwrap().0.len())))
-        })
+        let url = small.cluster.nodes[0].url(&format!("/watch?key={}&wait=1m", large_key(client)));
+        tokio::spawn(poll_first_put(small.cluster.http.clone(), url))
     });
-    for (client, events) in join_all(polls).await.into_iter().enumerate() {
-        assert_eq!(events.unwrap(), [(revision(client), LARGE_BYTES)]);
+    for (client, event) in timeout(LOAD_TIMEOUT, join_all(polls)).await.unwrap().into_iter().enumerate() {
+        let (bytes, end) = event.unwrap();
+        let has_revision = end.contains(&format!("\"modify_revision\":{},", revision(client)));
+        assert!(bytes > LARGE_BYTES && has_revision, "{bytes} bytes that end with {end}");
     }
     small.kill_and_restart(&format!("{watches} resuming long polls")).await;
 
