@@ -17,7 +17,7 @@ func logIn(user string) *clientv3.Client {
 	client, err := clientv3.New(clientv3.Config{
 		Endpoints:   flag.Args()[:1],
 		Username:    user,
-		Password:    "password of " + user,
+		Password:    "password-of-" + user,
 		DialTimeout: 2 * time.Minute,
 	})
 	if err != nil {

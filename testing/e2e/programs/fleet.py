@@ -24,7 +24,7 @@ def fleet(cluster: Etcd | Muster, sandbox: Sandbox) -> None:
 
     assert etcdctl("role", "add", "reader") and etcdctl("role", "grant-permission", "reader", "read", "fleet")
     for user in USERS:
-        assert etcdctl("user", "add", f"{user}:password of {user}") and etcdctl("user", "grant-role", user, "reader")
+        assert etcdctl("user", "add", f"{user}:password-of-{user}") and etcdctl("user", "grant-role", user, "reader")
     assert etcdctl("user", "add", "root:secret") and etcdctl("auth", "enable")
 
     # Each client opens a second connection to log in.
@@ -43,5 +43,5 @@ def fleet(cluster: Etcd | Muster, sandbox: Sandbox) -> None:
     cluster.nodes[leader].kill()
     deliver("after the failover")
     for user in USERS:
-        assert etcdctl("user", "passwd", user, "--interactive=false", text=f"password of {user}\n")
+        assert etcdctl("user", "passwd", user, "--interactive=false", text=f"password-of-{user}\n")
     deliver("after the same passwords were set again")
