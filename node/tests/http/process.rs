@@ -137,7 +137,7 @@ fn the_configuration_is_read_and_set() {
     );
     for (name, body, status) in [
         ("voters", r#"{"value":"0"}"#, 400),
-        ("voters", r#"{"value":7}"#, 400),
+        ("voters", r#"{"value":[7]}"#, 400),
         ("voters", r#"{"value":"7","extra":1}"#, 400),
         ("voters", "{}", 400),
         ("voters", "[]", 400),

@@ -31,6 +31,7 @@ async fn a_follower_with_128_mib_catches_up_and_replays_its_log() {
         http.post(&url, &json!({"then": Vec::from_iter((0..PUTS).map(put))})).ok().await;
     };
     stream::iter(0..TRANSACTIONS).for_each_concurrent(4, write).await;
+    let revision: u64 = small.cluster.nodes[leader].metric(&http, "muster_revision").await.unwrap();
 
     for title in ["catching up", "replaying the log"] {
         let follower = &mut small.cluster.nodes[0];
@@ -40,7 +41,7 @@ async fn a_follower_with_128_mib_catches_up_and_replays_its_log() {
         follower.spawn();
         eventually("the follower has all keys", 10 * SOON, async || {
             assert!(follower.is_running(), "the node was killed by {title}");
-            (follower.metric(&http, "muster_keys").await == Some(TRANSACTIONS * PUTS)).then_some(())
+            (follower.metric(&http, "muster_revision").await == Some(revision)).then_some(())
         })
         .await;
         assert!(!follower.process.has_logged("receiving a snapshot"));
