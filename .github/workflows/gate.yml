@@ -11,7 +11,7 @@ permissions:
 
 env:
   # The `rust-version` of Cargo.toml. A newer clippy would add lints to code that has not changed.
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   linux:

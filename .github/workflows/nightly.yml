@@ -11,7 +11,7 @@ permissions:
   contents: read
 
 env:
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
   MUSTER_EFFORT: "10"
   MUSTER_PROFILE: simulated-long
 

@@ -6,12 +6,11 @@
 use std::env;
 use std::fmt::Display;
 use std::io::{self, Write};
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 use clap::CommandFactory;
-use log::{error, warn};
+use log::error;
 use muster_common::logging;
 use muster_server::flags::{Flags, NodeCommand};
 use muster_server::offline::check::{CheckError, check_data_dir};
@@ -21,8 +20,6 @@ use muster_server::offline::check::{CheckError, check_data_dir};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
-
 fn main() -> ExitCode {
     // `--name` defaults to the host name. Hide that default, so that the generated manual does not depend on the
     // machine.
@@ -30,8 +27,7 @@ fn main() -> ExitCode {
     if let Some(status) = muster_common::manual::write_manual_if_requested(documented) {
         return status;
     }
-    // Re-execute before parsing the flags, because a pipe such as `--config <(...)` can be read only once.
-    let restarted = reexec_with_zero_purge_delay();
+    return_freed_memory_under_a_limit();
     let flags = muster_server::flags::parse();
     #[cfg(target_os = "linux")]
     disable_huge_pages();
@@ -43,13 +39,6 @@ fn main() -> ExitCode {
     logging::init_logger(log::LevelFilter::Info, flags.log_format);
     logging::observe_lines(muster_server::admin::events::record_log_line);
     muster_common::flags::warn_about_tolerated_mistakes();
-    if let Err(error) = restarted {
-        warn!(
-            error:%;
-            "failed to re-execute with {PURGE_DELAY}=0: {error}; set that variable, or this node may exceed its \
-             memory limit"
-        );
-    }
     match &flags.command {
         Some(NodeCommand::Recover(how)) => to_exit_code(
             muster_server::offline::recovery::run_recover_command(&flags.data_dir, how).map(print_to_stdout),
@@ -104,14 +93,12 @@ fn to_exit_code(result: Result<(), impl Display>) -> ExitCode {
     }
 }
 
-/// Re-executes the process with mimalloc's purge delay set to zero if there is a memory limit. By default mimalloc
-/// holds on to freed pages, which doubles the heap under load. Without unsafe code, this can only be changed by an
-/// environment variable that mimalloc reads before `main`.
-fn reexec_with_zero_purge_delay() -> io::Result<()> {
-    if muster_store::memory::cgroup_limit().is_none() || env::var_os(PURGE_DELAY).is_some() {
-        return Ok(());
+/// Makes mimalloc return freed pages at once if there is a memory limit. By default it holds on to them, which doubles
+/// the heap under load. Its own environment variable takes precedence.
+fn return_freed_memory_under_a_limit() {
+    if muster_store::memory::cgroup_limit().is_some() && env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 0);
     }
-    Err(Command::new(env::current_exe()?).args(env::args_os().skip(1)).env(PURGE_DELAY, "0").exec())
 }
 
 /// Disables transparent huge pages if the system allows it. With huge pages, each thread's stack would take 2 MiB of

@@ -121,7 +121,7 @@ const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 fn decode_hex(text: &str, into: &mut [u8]) -> bool {
     let digits = text.as_bytes();
     digits.len() == 2 * into.len()
-        && into.iter_mut().zip(digits.chunks_exact(2)).all(|(byte, pair)| {
+        && into.iter_mut().zip(digits.as_chunks::<2>().0).all(|(byte, pair)| {
             let digit = |at: usize| char::from(pair[at]).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
             match (digit(0), digit(1)) {
                 (Some(high), Some(low)) => {

@@ -49,7 +49,7 @@ impl Key {
         let packets = derive_subkey(&bytes, b"muster: packets, 1");
         let mut name = [0; KeyName::LEN];
         name.copy_from_slice(&derive_subkey(&bytes, b"muster: name, 1")[..KeyName::LEN]);
-        let packets = XChaCha20Poly1305::new(packets.as_slice().into());
+        let packets = XChaCha20Poly1305::new((&*packets).into());
         #[cfg(feature = "runtime")]
         let streams = derive_subkey(&bytes, b"muster: streams, 1");
         Self(Arc::new(Inner {

@@ -69,7 +69,7 @@ pub struct Dot {
 pub struct VersionVector(Pairs);
 
 /// The entries of a version vector: one (actor id, timestamp) pair per actor, sorted by actor id.
-type Pairs = SmallVec<[(Actor, u64); 2]>;
+type Pairs = SmallVec<(Actor, u64), 2>;
 
 impl VersionVector {
     /// Whether this vector includes the write identified by `dot`.
@@ -173,7 +173,7 @@ impl Version {
 pub struct Record<V = Bytes> {
     vector: VersionVector,
     /// The versions that no later write has replaced, newest first.
-    versions: SmallVec<[Version<V>; 1]>,
+    versions: SmallVec<Version<V>, 1>,
 }
 
 /// The error for a write to a key that already has [`MAX_SIBLINGS`] concurrent values, or whose values exceed

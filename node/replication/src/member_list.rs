@@ -79,7 +79,7 @@ impl NodeMetadata {
     /// Encodes the metadata in at most 512 bytes, given a name and a zone of up to 64 bytes and an address of up to
     /// 300.
     pub fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self).unwrap_or_default().into()
+        postcard::to_vec(self).unwrap_or_default().into()
     }
 
     /// Returns the id of the backup restore that wrote the node's data, as long as the node has no cluster yet.

@@ -1,5 +1,6 @@
 //! The errors of the state, and of the ring's store, which uses the same engine.
 
+use std::convert::Infallible;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
@@ -67,7 +68,7 @@ pub enum StateError {
     Io(String),
     /// A row or log entry could not be encoded. Nothing was written.
     #[error(transparent)]
-    Encode(postcard::Error),
+    Encode(postcard::SerializerError<Infallible, Infallible>),
     /// A background task panicked or was cancelled, so its outcome is unknown.
     #[error("{0}")]
     TaskFailed(String),

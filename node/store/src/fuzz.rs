@@ -96,9 +96,9 @@ fn format_samples() -> Vec<Vec<u8>> {
 /// Checks that a decoded value survives another round of encoding and decoding.
 pub(crate) fn assert_encoding_round_trips<T: DeserializeOwned + Serialize>(bytes: &[u8]) {
     if let Ok(understood) = postcard::from_bytes::<T>(bytes) {
-        let again = postcard::to_stdvec(&understood).expect("it can be encoded");
+        let again = postcard::to_vec(&understood).expect("it can be encoded");
         let once_more: T = postcard::from_bytes(&again).expect("it can be decoded");
-        assert_eq!(postcard::to_stdvec(&once_more).expect("it can be encoded"), again);
+        assert_eq!(postcard::to_vec(&once_more).expect("it can be encoded"), again);
     }
 }
 

@@ -171,7 +171,7 @@ pub(crate) struct PartialEntry {
 
 /// Encodes the row with the applied position.
 pub(crate) fn encode_applied_state(applied: &AppliedState) -> Result<Bytes, StateError> {
-    postcard::to_stdvec(applied).map(Bytes::from).map_err(StateError::Encode)
+    postcard::to_vec(applied).map(Bytes::from).map_err(StateError::Encode)
 }
 
 /// Parses the row with the applied position.

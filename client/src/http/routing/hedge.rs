@@ -51,13 +51,13 @@ impl HedgeBudget {
         // Check with a plain load first. The budget is usually full, so this avoids most atomic writes.
         if self.0.load(Ordering::Relaxed) < MAX_BUDGET {
             let more = |saved: u32| (saved < MAX_BUDGET).then_some(saved + 1);
-            let _: Result<_, _> = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+            let _: Result<_, _> = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, more);
         }
     }
 
     /// Takes the tokens for one hedge. Returns false if there are not enough.
     fn try_spend_on_hedge(&self) -> bool {
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |saved| saved.checked_sub(HEDGE_COST)).is_ok()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |saved| saved.checked_sub(HEDGE_COST)).is_ok()
     }
 }
 

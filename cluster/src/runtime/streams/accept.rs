@@ -139,7 +139,7 @@ impl PendingHandshakes {
 pub(in crate::runtime) async fn accept_connections(acceptor: Arc<Acceptor>, listener: TcpListener) {
     // Dropping the set aborts the connection tasks when this task ends.
     let mut tasks = JoinSet::new();
-    for number in 0.. {
+    for number in 0..=u64::MAX {
         let (tcp, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(_) => {

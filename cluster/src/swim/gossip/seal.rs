@@ -19,8 +19,8 @@
 //! to the receiver's current process: the receiver's boot number is part of the authenticated data, although it is not
 //! sent.
 
-use chacha20poly1305::aead::{AeadInPlace, Tag};
-use chacha20poly1305::{XChaCha20Poly1305, XNonce};
+use chacha20poly1305::XChaCha20Poly1305;
+use chacha20poly1305::aead::{AeadInOut, Tag};
 use rand::Rng;
 use uuid::Uuid;
 
@@ -99,8 +99,7 @@ impl PacketCrypto {
         packet[PACKET_HEAD + KeyName::LEN..SEALED_HEAD].copy_from_slice(&nonce);
         let associated = associated_data(packet, bound);
         let (_, body) = packet.split_at_mut(SEALED_HEAD);
-        let sealed =
-            key.packet_cipher().encrypt_in_place_detached(XNonce::from_slice(&nonce), associated.bytes(), body);
+        let sealed = key.packet_cipher().encrypt_inout_detached(&nonce.into(), associated.bytes(), body.into());
         match sealed {
             Ok(tag) => packet.extend_from_slice(&tag),
             // Encryption fails only for packets of 256 GiB. Clear the packet anyway, so that plaintext is never sent.
@@ -138,9 +137,9 @@ impl PacketCrypto {
         out.extend_from_slice(&head[..PACKET_HEAD]);
         out.extend_from_slice(body);
         let associated = associated_data(head, bound);
-        let tag: &Tag<XChaCha20Poly1305> = tag.into();
+        let tag = Tag::<XChaCha20Poly1305>::try_from(tag).map_err(|_| OpenError::AuthenticationFailed)?;
         key.packet_cipher()
-            .decrypt_in_place_detached(XNonce::from_slice(&nonce), associated.bytes(), &mut out[PACKET_HEAD..], tag)
+            .decrypt_inout_detached(&nonce.into(), associated.bytes(), (&mut out[PACKET_HEAD..]).into(), &tag)
             .map_err(|_| OpenError::AuthenticationFailed)?;
         out[3] &= !(FLAG_SEALED | FLAG_BOUND);
         // Check for a replay only after authentication, so that forged packets cannot advance the replay window.

@@ -162,7 +162,7 @@ pub(super) async fn hash_keys(call: &Call, request: HashRequest) -> Result<HashR
         let mut hasher = crc32fast::Hasher::new();
         let unencodable = |error| ReadError::Storage(format!("failed to encode a key: {error}"));
         reader.view_at_revision(revision)?.scan(&Keys::ALL, None, |row| {
-            hasher.update(&postcard::to_stdvec(&(row.key, KeyRecord::from(row.read()?))).map_err(unencodable)?);
+            hasher.update(&postcard::to_vec(&(row.key, KeyRecord::from(row.read()?))).map_err(unencodable)?);
             Ok(Continue(()))
         })?;
         // The checksum of no keys is 0, which JSON would leave out.

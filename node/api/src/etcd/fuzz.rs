@@ -38,7 +38,7 @@ fn fuzz_message(codec: Codec, bytes: Bytes) {
     assert_eq!(Codec::Json.decode(request.to_json().into()).as_ref(), Ok(&request));
     // Every replica must decode the same transaction from the log.
     if let Ok((txn, _)) = kv::validate_txn(request, LIMITS) {
-        assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&txn).unwrap()), Ok(txn));
+        assert_eq!(postcard::from_bytes(&postcard::to_vec(&txn).unwrap()), Ok(txn));
     }
 }
 

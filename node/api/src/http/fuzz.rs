@@ -39,7 +39,7 @@ pub(crate) fn request<'a>(query: &str, values: impl Iterator<Item = &'a str>) {
 /// Raft log encoding unchanged.
 pub(crate) fn transaction(body: &[u8]) {
     let Some(Ok(txn)) = serde_json::from_slice(body).ok().map(|given| txn::validate_txn(given, LIMITS)) else { return };
-    let logged = postcard::to_stdvec(&txn).expect("it can be encoded");
+    let logged = postcard::to_vec(&txn).expect("it can be encoded");
     assert_eq!(postcard::from_bytes(&logged).as_ref(), Ok(&txn));
     for holds in [true, false] {
         let path = txn.choose_branches(&mut |_| Ok::<_, ()>(holds)).expect("no condition fails");

@@ -89,7 +89,7 @@ fn operation_digest(operation: &Operation) -> u64 {
             text(prefix);
         }
         // Hash all other operations in their Raft log encoding, which is also stable across releases.
-        newer => text(&postcard::to_stdvec(&Command::Kv(newer.clone())).unwrap_or_default()),
+        newer => text(&postcard::to_vec(&Command::Kv(newer.clone())).unwrap_or_default()),
     }
     u64::from(rest.finalize()) << 32 | u64::from(of_value.finalize())
 }

@@ -25,14 +25,14 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_PARAMETERS: usize = 32;
 
 /// Names and values. The usual queries need no allocation.
-type Parameters<'a> = SmallVec<[(Cow<'a, str>, Cow<'a, [u8]>); 2]>;
+type Parameters<'a> = SmallVec<(Cow<'a, str>, Cow<'a, [u8]>), 2>;
 
 /// The query parameters that a handler has not consumed yet.
 #[derive(Debug, Default)]
 pub(super) struct Query<'a> {
     remaining: Parameters<'a>,
     /// The names that the handler has asked for, in case a parameter turns out to be unknown.
-    known: SmallVec<[&'static str; 8]>,
+    known: SmallVec<&'static str, 8>,
 }
 
 impl<'a> Query<'a> {

@@ -15,10 +15,12 @@
 //!
 //! A frame's length is checked before memory is allocated for it, and a body that does not decode is an error.
 
+use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
+use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -142,8 +144,7 @@ pub fn encode_frame<T: Serialize>(buffer: &mut BytesMut, number: u64, body: &T) 
     let start = buffer.len();
     buffer.put_u32_le(0);
     buffer.put_u64_le(number);
-    let flavor = postcard::ser_flavors::io::WriteFlavor::new(buffer.writer());
-    let written = postcard::serialize_with_flavor(body, flavor).map(|_| ());
+    let written = postcard::serialize_with_flavor(body, AppendTo(buffer));
     let length = buffer.len() - start - HEADER_BYTES;
     if let Err(error) = written {
         buffer.truncate(start);
@@ -204,6 +205,28 @@ pub(crate) fn next_write_chunk(frame: &[u8], stall: Duration) -> &[u8] {
 /// Returns the error for a write that made no progress for `stall`.
 pub(crate) fn write_stalled_error(stall: Duration) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, format!("the peer accepted no data for {stall:?}"))
+}
+
+/// Lets postcard append whole slices. Its `to_extend` would append to a `BytesMut` byte by byte.
+struct AppendTo<'a>(&'a mut BytesMut);
+
+impl Flavor for AppendTo<'_> {
+    type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
+
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
+        self.try_extend(&[byte])
+    }
+
+    fn finalize(self) -> Result<(), Infallible> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]

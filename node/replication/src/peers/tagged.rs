@@ -58,18 +58,22 @@ impl<Q: Request> Request for Tagged<Q> {
 /// decoded.
 #[cfg(test)]
 pub(crate) fn describe<T: Serialize + DeserializeOwned>(message: T) -> String {
-    let frame = postcard::to_stdvec(&Tagged(&message)).unwrap();
+    let frame = postcard::to_vec(&Tagged(&message)).unwrap();
     let decoded: Tagged<T> = postcard::from_bytes(&frame).unwrap();
-    assert_eq!(postcard::to_stdvec(&decoded).unwrap(), frame);
+    assert_eq!(postcard::to_vec(&decoded).unwrap(), frame);
     format!("{}\n", rmp_serde::to_vec_named(&message).unwrap().escape_ascii())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
+    use postcard::{DeserializerError, UnexpectedEnd};
+
     use super::*;
 
-    fn send<T: DeserializeOwned>(message: impl Serialize) -> postcard::Result<T> {
-        postcard::from_bytes(&postcard::to_stdvec(&Tagged(message)).unwrap()).map(|Tagged(message)| message)
+    fn send<T: DeserializeOwned>(message: impl Serialize) -> Result<T, DeserializerError<UnexpectedEnd, Infallible>> {
+        postcard::from_bytes(&postcard::to_vec(&Tagged(message)).unwrap()).map(|Tagged(message)| message)
     }
 
     #[test]
@@ -122,7 +126,7 @@ mod tests {
         // {"x": [[[ ... nil ]]]}
         let decode = |depth| {
             let message = [&b"\x81\xa1x"[..], &vec![0x91; depth], b"\xc0"].concat();
-            postcard::from_bytes::<Tagged<Empty>>(&postcard::to_stdvec(&Bytes::from(message)).unwrap())
+            postcard::from_bytes::<Tagged<Empty>>(&postcard::to_vec(&Bytes::from(message)).unwrap())
         };
         assert!(decode(5).is_ok() && decode(1_000_000).is_err());
     }

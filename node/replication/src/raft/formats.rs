@@ -31,7 +31,7 @@ fn compact_messages_keep_their_layout() {
     encode_frame(&mut frame, 7, &Call::Ping).unwrap();
     // This message is valid both as a control request and as its response.
     let report = ControlCall::Report(DiskReport { mark: Default::default(), full: true });
-    let control = postcard::from_bytes(&postcard::to_stdvec(&Tagged(report)).unwrap()).unwrap();
+    let control = postcard::from_bytes(&postcard::to_vec(&Tagged(report)).unwrap()).unwrap();
     // openraft encodes the node of a leader id as an `Option`, but refuses `None`.
     let leader_id = Vote::new(1, NodeId::default()).leader_id;
     let mut section = Section::with_samples("Messages of replication", control, leader_id);

@@ -81,7 +81,7 @@ fn sample_writes() -> Vec<Write> {
 /// Returns encoded log entry payloads, as seeds for the fuzzer.
 pub(crate) fn payload_samples() -> Vec<Vec<u8>> {
     let payloads = [Payload::Blank, Payload::Normal(Batch::new(7, sample_writes()))];
-    let mut bytes: Vec<Vec<u8>> = payloads.iter().map(|payload| postcard::to_stdvec(payload).unwrap()).collect();
+    let mut bytes: Vec<Vec<u8>> = payloads.iter().map(|payload| postcard::to_vec(payload).unwrap()).collect();
     bytes.push(Vec::new());
     bytes
 }

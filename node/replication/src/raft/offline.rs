@@ -230,7 +230,7 @@ pub fn force_single_voter(storage: &Storage, how: &RecoveryEntries) -> io::Resul
         return Err(io::Error::other(format!("the log has changed since the recovery began; it ends at {last:?}")));
     }
     let vote = Vote::new(how.at.term, NodeId(how.node));
-    let vote = postcard::to_stdvec(&vote).map_err(encode_error)?;
+    let vote = postcard::to_vec(&vote).map_err(encode_error)?;
     wait_until_durable(|done| log.save_vote(vote.into(), done))?;
     // An earlier attempt may have crashed after writing some of the new entries.
     if log.bounds().last.is_some_and(|last| last.term == how.at.term) {
@@ -249,7 +249,7 @@ pub fn force_single_voter(storage: &Storage, how: &RecoveryEntries) -> io::Resul
     let payloads = [Payload::Membership(membership), Payload::Normal(Batch::new(0, writes.collect()))];
     let mut records = Vec::new();
     for (index, payload) in (how.at.index..).zip(&payloads) {
-        let payload = postcard::to_stdvec(payload).map_err(encode_error)?.into();
+        let payload = postcard::to_vec(payload).map_err(encode_error)?.into();
         records.push(LogRecord { position: Position { index, ..how.at }, payload });
     }
     let mut accepted = Ok(());
@@ -259,13 +259,13 @@ pub fn force_single_voter(storage: &Storage, how: &RecoveryEntries) -> io::Resul
 
 /// Returns the payload of a log entry that changes nothing.
 pub fn encode_blank_entry() -> io::Result<bytes::Bytes> {
-    Ok(postcard::to_stdvec(&Payload::Blank).map_err(encode_error)?.into())
+    Ok(postcard::to_vec(&Payload::Blank).map_err(encode_error)?.into())
 }
 
-fn encode_error(error: postcard::Error) -> io::Error {
+fn encode_error(error: impl std::error::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("failed to encode a log entry or the vote: {error}"))
 }
 
-fn decode_error(error: postcard::Error) -> io::Error {
+fn decode_error(error: impl std::error::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("failed to decode a log entry or the Raft state: {error}"))
 }

@@ -141,7 +141,7 @@ pub(super) async fn bootstrap(others: impl IntoIterator<Item = Uuid>, election_t
 pub(super) async fn follow(leader: Uuid, others: impl IntoIterator<Item = Uuid>) -> TestNode {
     let dir = TempDir::new().unwrap();
     let storage = storage(&dir);
-    let vote = postcard::to_stdvec(&Vote::new_committed(3, NodeId(leader))).unwrap();
+    let vote = postcard::to_vec(&Vote::new_committed(3, NodeId(leader))).unwrap();
     let (done, saved) = tokio::sync::oneshot::channel();
     storage.log().save_vote(vote.into(), Box::new(|result| done.send(result.is_ok()).unwrap()));
     assert!(saved.await.unwrap());

@@ -180,7 +180,7 @@ mod tests {
     fn an_entry_survives_its_encoding() {
         let write = Write::from(Operation::DeletePrefix("a/".into()));
         let payload = Payload::Normal(Batch::new(7, vec![write.clone(), write]));
-        let bytes = postcard::to_stdvec(&payload).unwrap();
+        let bytes = postcard::to_vec(&payload).unwrap();
         assert_eq!(postcard::from_bytes::<Payload>(&bytes).unwrap(), payload);
     }
 }

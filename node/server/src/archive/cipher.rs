@@ -30,7 +30,7 @@ pub(super) fn generate_key() -> Result<Key, ArchiveError> {
 
 /// Encodes `content` as the object `name`.
 pub(super) fn seal(key: &Key, name: &str, content: &impl Serialize) -> Result<Bytes, ArchiveError> {
-    let mut body = lz4_flex::block::compress_prepend_size(&postcard::to_stdvec(content).map_err(ArchiveError::local)?);
+    let mut body = lz4_flex::block::compress_prepend_size(&postcard::to_vec(content).map_err(ArchiveError::local)?);
     let nonce = random_bytes()?;
     let tag = derive_cipher(key)?
         .seal_in_place_separate_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut body)

@@ -303,7 +303,7 @@ pub(crate) fn to_backup_record(key: Bytes, record: Record) -> Option<RingRecord>
 /// Encodes `record` as one length-prefixed frame of a backup, and appends the frame to `into`.
 pub(crate) fn append_frame(record: &impl Serialize, into: &mut Vec<u8>) -> Result<(), ReadError> {
     let failed = |why: String| ReadError::Storage(format!("failed to encode a backup item: {why}"));
-    let bytes = postcard::to_stdvec(record).map_err(|error| failed(error.to_string()))?;
+    let bytes = postcard::to_vec(record).map_err(|error| failed(error.to_string()))?;
     if bytes.len() > MAX_FRAME {
         return Err(failed(format!("its size of {} bytes exceeds the limit of {MAX_FRAME}", bytes.len())));
     }

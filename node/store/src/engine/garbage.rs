@@ -95,7 +95,7 @@ impl RowSizes {
     fn end_block(&mut self) {
         if !self.block.is_empty() {
             self.plain_bytes += self.block.len() as u64;
-            self.compressed_bytes += lz4_flex::compress(&self.block).len() as u64;
+            self.compressed_bytes += lz4_flex::block::compress(&self.block).len() as u64;
             self.block.clear();
         }
     }

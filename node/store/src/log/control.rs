@@ -200,7 +200,7 @@ impl ControlFile {
         no_space: NoSpaceHandler<'_>,
     ) -> io::Result<()> {
         let sequence = self.watermarks_sequence + 1;
-        let mut content = postcard::to_stdvec(&watermarks).map_err(io::Error::other)?;
+        let mut content = postcard::to_vec(&watermarks).map_err(io::Error::other)?;
         content.extend(self.next_index_at_close.into_iter().flat_map(u64::to_le_bytes));
         self.write_slot(2 + sequence % 2, sequence, &content, no_space)?;
         // Advance the sequence only after a successful write. A failed write may have torn its slot, so the retry must

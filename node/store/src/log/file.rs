@@ -39,7 +39,7 @@ pub(super) struct Faults {
 impl Faults {
     /// Consumes one injected out-of-space fault. Returns false if none is left.
     fn take_no_space_fault(&self) -> bool {
-        self.overwrites.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok()
+        self.overwrites.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok()
     }
 }
 

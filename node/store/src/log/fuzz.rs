@@ -80,7 +80,7 @@ pub(crate) fn control_samples() -> Vec<Vec<u8>> {
     let position = |index| Some(Position { term: 3, index });
     let watermarks =
         LogWatermarks { committed: position(300), purged: position(2), first_reuse_count: 4, flushed: (5, 70_000) };
-    let encoded = postcard::to_stdvec(&watermarks).unwrap();
+    let encoded = postcard::to_vec(&watermarks).unwrap();
     vec![encoded.clone(), encode_slot(0, 9, &[1; 30]), encode_slot(2, 10, &encoded)]
 }
 

@@ -65,9 +65,9 @@ impl EncodedMerge {
         before: Vec<(Vec<u8>, Bytes)>,
     ) -> Result<Self, StateError> {
         let mut payload = Vec::with_capacity(key.0.len() + record.size() + 16);
-        postcard::to_io(&key.0, &mut payload).map_err(to_io_error)?;
+        postcard::serialize_with_flavor(&key.0, &mut payload).map_err(to_io_error)?;
         let start = payload.len();
-        postcard::to_io(record, &mut payload).map_err(to_io_error)?;
+        postcard::serialize_with_flavor(record, &mut payload).map_err(to_io_error)?;
         let entry = LogRecord { position: Position { term: 0, index }, payload: payload.into() };
         let is_kept = *record != Record::default();
         let after = build_index_rows(&key, record);
@@ -193,7 +193,7 @@ impl StoreShared {
         }
         rows.insert(
             APPLIED.to_vec(),
-            Some(postcard::to_stdvec(&AppliedState::from_position(position)).map_err(to_io_error)?.into()),
+            Some(postcard::to_vec(&AppliedState::from_position(position)).map_err(to_io_error)?.into()),
         );
         engine.commit(&rows, Some(position))?;
         for merged in records {

@@ -245,7 +245,7 @@ impl State {
 
 /// Returns a 128-bit hash of a tuple. The digest of a set is the XOR of the hashes of its elements.
 pub(super) fn hash_fields(fields: &impl Serialize) -> Result<u128, StateError> {
-    Ok(xxh3_128(&postcard::to_stdvec(fields).map_err(StateError::Encode)?))
+    Ok(xxh3_128(&postcard::to_vec(fields).map_err(StateError::Encode)?))
 }
 
 fn is_boundary(key: &[u8], bits: u32) -> bool {

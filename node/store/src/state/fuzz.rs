@@ -26,7 +26,7 @@ pub(crate) fn fuzz_state_row(bytes: &[u8]) {
         rows::parse_session_row_name(bytes),
     );
     if let Some(applied) = rows::parse_applied_state(bytes) {
-        let again = postcard::to_stdvec(&applied).expect("encoding cannot fail");
+        let again = postcard::to_vec(&applied).expect("encoding cannot fail");
         assert_eq!(rows::parse_applied_state(&again), Some(applied));
     }
     if let Some(found) = rows::parse_key_row(&Bytes::copy_from_slice(bytes)) {
@@ -67,8 +67,8 @@ pub(crate) fn row_samples() -> Vec<Vec<u8>> {
     vec![
         rows::encode_key_row(plain, None, b"value").to_vec(),
         rows::encode_key_row(RowHeader { address: Some(9), ..plain }, Some(b"text/plain"), b"value").to_vec(),
-        postcard::to_stdvec(&applied).unwrap(),
-        postcard::to_stdvec(&outcomes).unwrap(),
+        postcard::to_vec(&applied).unwrap(),
+        postcard::to_vec(&outcomes).unwrap(),
         rows::expiry_row_name(77, "key"),
         rows::session_row_name(5, 6),
     ]

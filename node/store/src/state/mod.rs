@@ -163,7 +163,7 @@ impl StateEntry {
         landmarks.record_entry(self.position, run_id, || match &self.change {
             StateChange::Nothing => 0,
             StateChange::Membership(membership) => xxh3_64(membership),
-            StateChange::Writes { writes, .. } => xxh3_64(&postcard::to_stdvec(&writes[..]).unwrap_or_default()),
+            StateChange::Writes { writes, .. } => xxh3_64(&postcard::to_vec(&writes[..]).unwrap_or_default()),
         })
     }
 }

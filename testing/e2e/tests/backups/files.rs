@@ -69,7 +69,7 @@ async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
     // The backup is one revision, although writes go on.
     let writer = client.clone();
     let writes = tokio::spawn(async move {
-        for number in 0.. {
+        for number in 0..=u64::MAX {
             put(&writer, format!("k/{:03}", number % 200), "later", 0).await;
         }
     });

@@ -204,8 +204,8 @@ async fn new_nodes_wait_for_the_survivor_with_a_wiped_registry() {
     }
     cluster.same_everywhere("before/").await;
     let old = cluster_id(&cluster, survivor).await;
-    for node in 0..3 {
-        cluster.nodes[node].kill();
+    for node in &mut cluster.nodes[..3] {
+        node.kill();
     }
     lost.into_iter().for_each(|node| cluster.nodes[node].wipe());
     cluster.registry.process.kill();

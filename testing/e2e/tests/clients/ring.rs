@@ -587,8 +587,8 @@ async fn the_ring_continues_from_one_disk() {
         cluster.http.put(url, "kept").query("consistency", "all").ok().await;
     }
     let id = cluster.status(0).await.cluster_id.unwrap().to_string();
-    for node in 0..3 {
-        cluster.nodes[node].kill();
+    for node in &mut cluster.nodes[..3] {
+        node.kill();
     }
     cluster.nodes[1].wipe();
     // The third machine keeps only what it has of the ring.

@@ -423,8 +423,8 @@ async fn invalid_data_at_the_peer_port_does_no_harm() {
         (0..length).map(|_| next(&mut seed)).collect()
     };
     for length in [0, 1, 7, 8, 64, 512, 1_400, 8_000] {
-        for n in 0..3 {
-            let peer = cluster.nodes[n].peer();
+        for node in &cluster.nodes {
+            let peer = node.peer();
             let _ = socket.send_to(&noise(length), peer);
             // A stream that is not ended by the server costs a second.
             if [7, 512].contains(&length) {

@@ -17,7 +17,7 @@ const LATER: Duration = Duration::from_secs(60);
 /// The stamp, term and index that one node has stored about another in its `witness` file (docs/internals/storage.md).
 fn remembered(cluster: &Cluster, by: usize, of: Uuid) -> [u64; 3] {
     let bytes = std::fs::read(cluster.nodes[by].dir().join("witness")).unwrap_or_default();
-    let row = bytes.get(16..).unwrap_or_default().chunks_exact(52).find(|row| row[..16] == *of.as_bytes());
+    let row = bytes.get(16..).unwrap_or_default().as_chunks::<52>().0.iter().find(|row| row[..16] == *of.as_bytes());
     row.map_or([0; 3], |row| [16, 24, 32].map(|at| u64::from_le_bytes(row[at..at + 8].try_into().unwrap())))
 }
 

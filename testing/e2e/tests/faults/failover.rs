@@ -221,9 +221,9 @@ async fn one_of_three_nodes_reports_the_missing_majority() {
     let leader = cluster.leader().await;
     let dead = cluster.nodes[(leader + 1) % 3].id(&cluster.http).await;
     cluster.http.put(cluster.nodes[leader].url("/kv/k"), "v").ok().await;
-    for node in 0..3 {
-        if node != leader {
-            cluster.nodes[node].kill();
+    for (index, node) in cluster.nodes.iter_mut().enumerate() {
+        if index != leader {
+            node.kill();
         }
     }
     let url = cluster.nodes[leader].url("/kv/k");

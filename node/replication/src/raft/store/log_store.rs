@@ -207,11 +207,11 @@ fn decode_log_entry(record: LogRecord) -> Result<Entry, LogError> {
     Ok(Entry::new(to_raft_log_id(record.position), payload))
 }
 
-fn encode_error(what: &str, error: &postcard::Error) -> io::Error {
+fn encode_error(what: &str, error: &impl std::error::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("failed to encode {what}: {error}"))
 }
 
-fn decode_error(what: &str, error: &postcard::Error) -> io::Error {
+fn decode_error(what: &str, error: &impl std::error::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("failed to decode {what}: {error}"))
 }
 
@@ -280,7 +280,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let vote = postcard::to_stdvec(vote).map_err(|error| encode_error("the vote", &error))?;
+        let vote = postcard::to_vec(vote).map_err(|error| encode_error("the vote", &error))?;
         submit_and_wait(|done| self.log.save_vote(vote.into(), done)).await
     }
 
@@ -309,7 +309,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut records = Vec::new();
         let mut decoded = Vec::new();
         for entry in entries {
-            let payload = postcard::to_stdvec(&entry.payload).map_err(|error| encode_error("an entry", &error))?;
+            let payload = postcard::to_vec(&entry.payload).map_err(|error| encode_error("an entry", &error))?;
             records.push(LogRecord { position: to_log_position(entry.log_id), payload: payload.into() });
             if let Payload::Normal(batch) = &entry.payload {
                 self.lease_ends.lock().record_entry(entry.log_id.index, &batch.writes);
@@ -433,7 +433,7 @@ mod tests {
             let whole = &entries[stub.log_id.index as usize];
             if let Payload::Normal(batch) = &stub.payload {
                 assert!(batch.writes.is_empty());
-                postcard::to_stdvec(&stub).expect_err("a stub must reach no log");
+                postcard::to_vec(&stub).expect_err("a stub must reach no log");
             }
             assert_eq!(&loader.load(&store, stub, 96 - whole.log_id.index as usize).await.unwrap(), whole);
         }

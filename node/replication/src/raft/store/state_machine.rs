@@ -245,7 +245,7 @@ pub(in crate::raft) fn to_state_entry(entry: Entry) -> io::Result<state::StateEn
         Payload::Normal(command) => StateChange::Writes { log_time_ms: command.log_time_ms, writes: command.writes },
         Payload::Membership(membership) => {
             let stored = StoredMembership::new(Some(entry.log_id), membership);
-            StateChange::Membership(postcard::to_stdvec(&stored).map_err(io::Error::other)?.into())
+            StateChange::Membership(postcard::to_vec(&stored).map_err(io::Error::other)?.into())
         }
     };
     Ok(state::StateEntry { position: to_log_position(entry.log_id), change })

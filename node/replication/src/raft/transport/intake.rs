@@ -17,7 +17,6 @@ use std::time::Duration;
 use muster_store::log::Log;
 use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendError};
-use postcard::ser_flavors::Size;
 
 use crate::raft::store::Raft;
 use crate::raft::types::{LogId, TypeConfig, Vote};
@@ -93,7 +92,7 @@ impl AppendHandler {
     }
 
     fn entries_fit_on_disk(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
-        let bytes = postcard::serialize_with_flavor::<_, _, usize>(&request.entries, Size::default());
+        let bytes = postcard::serialized_size(&request.entries);
         request.entries.is_empty() || bytes.is_ok_and(|bytes| bytes as u64 <= self.log.appendable_bytes())
     }
 }

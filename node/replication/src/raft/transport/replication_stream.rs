@@ -415,7 +415,7 @@ mod tests {
                 let mut response = BytesMut::new();
                 frame::encode_frame(&mut response, 0, &AppendResponse::Success).unwrap();
                 let mut part = [0; 1024];
-                for number in 0.. {
+                for number in 0..=u64::MAX {
                     sleep(RESPONSE_TIMEOUT / 80).await;
                     reader.read_exact(&mut part).await.unwrap();
                     if number == 0 {

@@ -91,7 +91,7 @@ impl VoteGuard {
             sleep(QUERY_INTERVAL).await;
         }
         self.apply_input(Input::RingPeersAsked);
-        for round in 1_u64.. {
+        for round in 1..=u64::MAX {
             if round.is_multiple_of(ROUNDS_PER_REPETITION) {
                 checked.values_mut().for_each(|received| *received = None);
             }

@@ -315,7 +315,7 @@ impl Healer {
         let merged = merge_copies(copies);
         store.set_lost(value, merged.is_none());
         let Some(record) = merged else { return Ok(ValueRepair::Lost) };
-        let row = postcard::to_stdvec(&record).map_err(StateError::Encode)?;
+        let row = postcard::to_vec(&record).map_err(StateError::Encode)?;
         let corrupt = value.clone();
         self.with_storage(move |_| store.replace_corrupt_record(&corrupt, record)).await?.await?;
         self.record_repaired_file(&value.path, Some(row.len()));

@@ -56,11 +56,11 @@ fn filled() -> (tempfile::TempDir, Uuid) {
     for index in 0..=LAST.index {
         let position = Position { index, ..LAST };
         let payload = payload(index, me);
-        records.push(LogRecord { position, payload: postcard::to_stdvec(&payload).unwrap().into() });
+        records.push(LogRecord { position, payload: postcard::to_vec(&payload).unwrap().into() });
         let change = match payload {
             Payload::Membership(membership) => {
                 let stored = StoredMembership::new(Some(LogId::new_term_index(position.term, index)), membership);
-                StateChange::Membership(postcard::to_stdvec(&stored).unwrap().into())
+                StateChange::Membership(postcard::to_vec(&stored).unwrap().into())
             }
             Payload::Normal(command) => StateChange::Writes { log_time_ms: 0, writes: command.writes },
             Payload::Blank => StateChange::Nothing,
@@ -69,7 +69,7 @@ fn filled() -> (tempfile::TempDir, Uuid) {
             storage.state().apply(&[StateEntry { position, change }]).unwrap();
         }
     }
-    let vote = postcard::to_stdvec(&Vote::new_committed(3, NodeId(OTHERS[0]))).unwrap();
+    let vote = postcard::to_vec(&Vote::new_committed(3, NodeId(OTHERS[0]))).unwrap();
     done(|done| storage.log().save_vote(vote.into(), done));
     done(|done| storage.log().append(records, done).unwrap());
     fs::write(dir.path().join("witness"), b"whatever it was").unwrap();
@@ -159,12 +159,12 @@ fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
             match steps {
                 0 => {}
                 1 => {
-                    let vote = postcard::to_stdvec(&Vote::new(plan.term, NodeId(plan.node))).unwrap();
+                    let vote = postcard::to_vec(&Vote::new(plan.term, NodeId(plan.node))).unwrap();
                     done(|done| storage.log().save_vote(vote.into(), done));
                 }
                 2 => {
                     // The first entry of the two.
-                    let half = postcard::to_stdvec(&payload(0, plan.node)).unwrap().into();
+                    let half = postcard::to_vec(&payload(0, plan.node)).unwrap().into();
                     done(|done| {
                         storage.log().append(vec![LogRecord { position: how.at, payload: half }], done).unwrap()
                     });

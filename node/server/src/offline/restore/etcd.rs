@@ -81,7 +81,7 @@ pub(super) fn for_each_item(
             return Ok(());
         }
         let is_delete = revision_key.len() > 17;
-        let mut found = Some(KeyRecord::from(from_etcd_key_value(kv))).filter(|_| !is_delete);
+        let mut found = if is_delete { None } else { Some(KeyRecord::from(from_etcd_key_value(kv))) };
         // Old versions often refer to an expired lease, so only a key's last change counts.
         match found.as_mut().and_then(|found| found.lease.take_if(|lease| !leases.contains(lease))) {
             // Copy the key, so that it does not keep its whole page alive.

@@ -137,7 +137,7 @@ impl Users {
     pub fn apply_changes(mut self, changes: &[UserChange]) -> Result<Self, UserError> {
         changes.iter().try_for_each(|change| self.apply_change(change.clone()))?;
         self.changes += 1;
-        match postcard::to_stdvec(&self) {
+        match postcard::to_vec(&self) {
             Ok(bytes) if bytes.len() <= MAX_BYTES => Ok(self),
             _ => Err(UserError::TooMany),
         }

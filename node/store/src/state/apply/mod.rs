@@ -537,5 +537,5 @@ impl<'a> Applier<'a> {
 }
 
 fn encode_row_value(value: &impl Serialize) -> Result<Bytes, StateError> {
-    postcard::to_stdvec(value).map(Bytes::from).map_err(StateError::Encode)
+    postcard::to_vec(value).map(Bytes::from).map_err(StateError::Encode)
 }

@@ -209,7 +209,7 @@ impl Sessions {
                     owner: Cow::Borrowed(owner),
                     writes: writes.collect(),
                 };
-                let value = postcard::to_stdvec(&row).map_err(StateError::Encode)?;
+                let value = postcard::to_vec(&row).map_err(StateError::Encode)?;
                 rows.push((rows::session_row_name(id, at), Some(value.into())));
                 stored.insert(at);
             }

@@ -277,7 +277,7 @@ fn the_digest_is_the_same_in_every_release() {
     write(&state, put("large", &"v".repeat(3_000)));
     write(&state, keyed(put("a", "1"), "retry", 1));
     write(&state, Operation::Grant { id: None, ttl_ms: 5_000, owner: Owner::Unknown });
-    assert_eq!(crc32fast::hash(&postcard::to_stdvec(&digest(&state)).unwrap()), 1_617_661_685);
+    assert_eq!(crc32fast::hash(&postcard::to_vec(&digest(&state)).unwrap()), 1_617_661_685);
 }
 
 #[test]

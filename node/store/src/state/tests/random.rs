@@ -229,7 +229,7 @@ impl<'a> Run<'a> {
             0 if self.one_in(2 + self.features.fillers) => Keys::ALL,
             0 if self.features.fillers > 0 && self.one_in(2) => Keys::Prefix(self.filler().slice(..5)),
             0 => Keys::Prefix(self.key().slice(..1)),
-            1 => Keys::Range { start: self.key(), end: Some(self.key()).filter(|_| !self.one_in(3)) },
+            1 => Keys::Range { start: self.key(), end: (!self.one_in(3)).then(|| self.key()) },
             _ => Keys::One(self.key()),
         }
     }
@@ -254,7 +254,7 @@ impl<'a> Run<'a> {
             5 => Lifetime::Unchanged,
             _ => Lifetime::Unlimited,
         };
-        let value = Some(self.value()).filter(|_| !self.one_in(12));
+        let value = (!self.one_in(12)).then(|| self.value());
         let content_type = self.one_in(3).then(|| "a/b".into());
         Put { key: self.key(), value, content_type, lifetime }
     }

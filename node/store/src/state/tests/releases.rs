@@ -51,7 +51,7 @@ fn unpack_all(name: &str) -> Vec<TempDir> {
 /// Decodes `bytes`, and checks that the result encodes to the same bytes. So the decoder has ignored nothing.
 fn decode_whole<T: DeserializeOwned + Serialize>(bytes: &[u8]) -> T {
     let value = postcard::from_bytes(bytes).unwrap();
-    assert_eq!(postcard::to_stdvec(&value).unwrap(), bytes, "{}", std::any::type_name::<T>());
+    assert_eq!(postcard::to_vec(&value).unwrap(), bytes, "{}", std::any::type_name::<T>());
     value
 }
 

@@ -130,8 +130,11 @@ impl Backup {
             let message = format!("{} is not a regular file; use - to write to standard output", self.file.display());
             return Err(Failure::new(Status::Usage, message));
         }
-        let dir =
-            if is_dir { &self.file } else { self.file.parent().filter(|dir| *dir != "").unwrap_or(Path::new(".")) };
+        let dir = if is_dir {
+            &self.file
+        } else {
+            self.file.parent().filter(|dir| !dir.is_empty()).unwrap_or(Path::new("."))
+        };
         if self.file.is_file() {
             // Refuse a file that is no backup before the download.
             overwrite::read_existing(&self.file)?;

@@ -38,7 +38,7 @@ impl VersionVectorActors {
     /// Returns a timestamp greater than any that this node issued before. `now` is the cluster time as a timestamp.
     pub(crate) fn next_timestamp(&self, layout: &Layout, now: u64) -> u64 {
         let next = |last: u64| now.max(layout.horizon).max(last) + 1;
-        let last = self.last_timestamp.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
+        let last = self.last_timestamp.try_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
         last.map_or_else(next, next)
     }
 

@@ -33,7 +33,7 @@ pub(super) fn parse_json(text: &str) -> Result<Value, Error> {
 fn find_long_integers(json: &str) -> Vec<(usize, usize)> {
     let mut found = Vec::new();
     let (mut start, mut is_in_string, mut is_escaped) = (0, false, false);
-    for (at, byte) in json.bytes().chain([b' ']).enumerate() {
+    for (at, byte) in json.bytes().chain(*b" ").enumerate() {
         if is_in_string || !(byte.is_ascii_digit() || b"-+.eE".contains(&byte)) {
             if at - start >= LONG_INTEGER && !json[start..at].contains(['.', 'e', 'E']) {
                 found.push((start, at));
