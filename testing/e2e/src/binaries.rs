@@ -42,11 +42,11 @@ fn is_release(dir: &Path) -> bool {
     !dir.ends_with("debug")
 }
 
-/// `target/<profile>`: the test runs as `target/<profile>/deps/<test>-<hash>`.
+/// `target/<profile>`. A test runs in `target/<profile>/build/<package>/<hash>/out`, and a tool in that directory itself.
 fn profile_dir() -> PathBuf {
     let test = env::current_exe().expect("the path of the running test");
     let dir = test.parent().expect("a file has a directory");
-    if dir.ends_with("deps") { dir.parent().expect("deps has a parent").to_owned() } else { dir.to_owned() }
+    if dir.ends_with("out") { dir.ancestors().nth(4).expect("Cargo's layout").to_owned() } else { dir.to_owned() }
 }
 
 /// Path of another project's program, which `testing/e2e/programs/install` installs as a part of `package`.
