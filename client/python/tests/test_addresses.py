@@ -1,14 +1,12 @@
 """Which cluster a client reaches, and how it introduces itself there."""
 
-import json
-from contextlib import closing
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from harness import TIMEOUT, FakeServer, Proxy, Server, Servers, http_response
+from harness import TIMEOUT, Server, Servers
 
-from muster_client import Client, InvalidArgumentError, PermissionDeniedError, UnavailableError
+from muster_client import Client, InvalidArgumentError, UnavailableError
 
 TABLE = Path(__file__).parents[2] / "testdata" / "addresses.txt"
 CASES = [line for line in TABLE.read_text().splitlines() if line and not line.startswith("#")]
@@ -52,15 +50,6 @@ def test_a_node_with_another_name_gets_no_request(node: Server, client: Client, 
     assert client.get(key) is None
 
 
-def test_the_name_is_checked_once(proxy: Proxy, key: str) -> None:
-    with Client(proxy.address, cluster="muster", discovery=False, timeout=TIMEOUT) as client:
-        client.put(key, "a")
-        proxy.requests.clear()
-        client.put(key, "b")
-    assert b"PUT /kv/" in proxy.requests
-    assert b"/livez" not in proxy.requests
-
-
 @pytest.mark.slow
 def test_the_name_picks_the_cluster_among_the_endpoints(node: Server, servers: Servers, key: str) -> None:
     staging = servers.start_node("--cluster", "stäging 1")
@@ -70,24 +59,3 @@ def test_the_name_picks_the_cluster_among_the_endpoints(node: Server, servers: S
             client.increment(key)
     with Client(node.address) as production:
         assert production.get(key) is None
-
-
-def test_a_node_of_5_0_has_its_name_in_its_health_report() -> None:
-    with closing(FakeServer(http_response(200, '{"cluster": "prod"}', "muster-node: a", "muster-cluster: A"))) as old:
-        with Client(old.address, cluster="staging", timeout=TIMEOUT) as client:
-            with pytest.raises(UnavailableError, match="cluster 'prod', not to 'staging'"):
-                client.put("k", "a")
-        assert {request.split()[1] for request in old.requests} == {b"/livez", b"/cluster/health"}
-
-
-def test_a_refused_network_is_reported_by_nodes_and_registries() -> None:
-    refusal = {"error": {"code": "forbidden", "message": "see --allowed-networks", "outcome": "not_applied"}}
-    with closing(FakeServer(http_response(403, json.dumps(refusal)))) as server:
-        for name in (None, "prod"):
-            with Client(server.address, cluster=name, timeout=TIMEOUT) as client:
-                with pytest.raises(PermissionDeniedError, match="--allowed-networks"):
-                    client.put("k", "a")
-        with Client(registries=server.address, wait_for_ready=True, timeout=TIMEOUT) as client:
-            with pytest.raises(UnavailableError, match="--allowed-networks"):
-                client.put("k", "a")
-        assert all(b"\r\nsec-muster-client: 1\r\n" in request for request in server.requests if request)

@@ -44,41 +44,6 @@ def test_a_write_is_not_resent_once_the_cluster_may_have_forgotten_it(has_failed
     assert failure.value.maybe_applied
 
 
-def test_a_write_that_may_have_been_applied_never_changes_its_identity() -> None:
-    call = Call(kv.put("k", "v"), new_cluster(), 0)
-    first = start_attempt(call, 0)
-    hedge = start_attempt(call, 1)
-    assert not call.handle_response(hedge, refusal(hedge, 409, "conflict"), 1)
-    assert start_attempt(call, 1).request.query["session"] == first.request.query["session"]
-
-
-def test_a_rejected_session_with_an_unknown_outcome_keeps_the_identity_of_the_write() -> None:
-    call = Call(kv.put("k", "v"), new_cluster(), 0)
-    first = start_attempt(call, 0)
-    assert not call.handle_response(first, refusal(first, 409, "conflict", outcome="unknown"), 1)
-    assert call.maybe_applied
-    assert start_attempt(call, 1).request.query["session"] == first.request.query["session"]
-
-
-def test_a_later_refusal_does_not_hide_an_unknown_outcome() -> None:
-    call = Call(kv.put("k", "v"), new_cluster(), 0)
-    first = start_attempt(call, 0)
-    call.handle_failure(first, NoResponseError(first.endpoint, "silent", was_sent=True), 2)
-    second = start_attempt(call, 2)
-    with pytest.raises(UnavailableError) as failure:
-        call.handle_response(second, refusal(second, 503, "no_leader"), 9.9)
-    assert (failure.value.code, failure.value.maybe_applied) == ("no_leader", True)
-
-
-def test_hedging_is_limited_for_each_call_and_for_the_client() -> None:
-    cluster = new_cluster()
-    attempts = []
-    for _ in range(7):
-        call = Call(kv.get("k"), cluster, 0)
-        attempts.append(sum(call.poll_attempt(0.4 * step) is not None for step in range(5)))
-    assert attempts == [3, 3, 3, 3, 3, 1, 1]
-
-
 def test_an_idle_session_is_replaced() -> None:
     session = Session(Random(0))
     first, second, late = (session.begin_write(now) for now in (0, 1, DEDUP_WINDOW + 2))

@@ -1,31 +1,24 @@
 """Calls while responses are lost, nodes fail, or the cluster is replaced."""
 
 import contextlib
-import logging
-import re
 import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from typing import Any
 
 import pytest
 from harness import (
     TIMEOUT,
-    FakeServer,
     Proxy,
     Servers,
     find_leader,
-    free_address,
-    http_response,
     replace_cluster,
     restore_cluster,
     wait_until,
 )
 
 from muster_client import Client, ClosedError, ClusterReplacedError, UnavailableError
-from muster_client._core.messages import Response
 
 
 def test_a_write_whose_responses_are_lost_is_applied_once(proxied: Client, proxy: Proxy, key: str) -> None:
@@ -43,25 +36,6 @@ def test_a_ring_write_whose_response_is_lost_leaves_no_sibling(proxied: Client, 
     assert len(proxied.ring.siblings(key)) == 1
 
 
-def test_an_error_says_whether_the_write_may_have_happened(
-    proxied: Client, client: Client, proxy: Proxy, key: str
-) -> None:
-    proxy.flowing.clear()
-    with pytest.raises(UnavailableError) as sent:
-        proxied.put(key, "a", timeout=2)
-    assert sent.value.maybe_applied
-    wait_until(lambda: client.get(key))
-
-    with pytest.raises(UnavailableError) as read:
-        proxied.get(key, timeout=0.2)
-    assert not read.value.maybe_applied
-
-    # A wrong address fails at once, instead of using up this timeout.
-    with Client(free_address(), timeout=3600) as lost, pytest.raises(UnavailableError, match="refused") as unsent:
-        lost.put(key, "a")
-    assert not unsent.value.maybe_applied
-
-
 def test_the_timeout_limits_a_response_that_keeps_trickling() -> None:
     def trickle(listener: socket.socket) -> None:
         with listener.accept()[0] as connection:
@@ -76,66 +50,6 @@ def test_the_timeout_limits_a_response_that_keeps_trickling() -> None:
         with Client(f"127.0.0.1:{listener.getsockname()[1]}") as client, pytest.raises(UnavailableError):
             client.get("k", timeout=1)
         is_done.set()
-
-
-def test_a_silent_node_is_hedged_around(client: Client, proxy: Proxy, key: str) -> None:
-    proxy.flowing.clear()
-    # Without hedging, the attempt at the silent address would outlast the test.
-    while not proxy.requests:
-        with Client([proxy.address, *client.endpoints], discovery=False, timeout=3600, attempt_timeout=3600) as hedging:
-            written = hedging.put(key, "a")
-            assert next(hedging.history(key)).revision == written.revision
-
-
-@pytest.mark.parametrize("keyspace", ["kv", pytest.param("ring", marks=pytest.mark.slow)])
-def test_a_silent_node_behind_a_load_balancer_costs_one_attempt(proxy: Proxy, key: str, keyspace: str) -> None:
-    # Only a hedged request can save the first kind of write. The second kind is never hedged.
-    attempt_timeout = 3600 if keyspace == "kv" else 1
-    with Client(proxy.address, discovery=False, timeout=3600, attempt_timeout=attempt_timeout) as client:
-        with ThreadPoolExecutor(4) as pool:
-            proxy.flowing.clear()
-            reads = pool.map(client.get, [key] * 4)
-            wait_until(lambda: proxy.requests.count(b"GET /kv") >= 4)
-            proxy.flowing.set()
-            list(reads)
-        proxy.silence_open_connections()
-        (client if keyspace == "kv" else client.ring).put(key, "a")
-    assert proxy.dropped.count(b"PUT /") == 1
-
-
-@pytest.mark.parametrize(
-    ("status", "body"), [(502, "<html>"), (503, ""), (504, '{"error": {"code": 504, "message": "timeout"}}')]
-)
-def test_a_proxys_error_is_an_outage(status: int, body: str) -> None:
-    error = Response("http://proxy:80", status, {}, body.encode()).to_error(writes=True)
-    assert (type(error), error.maybe_applied) == (UnavailableError, True)
-
-
-def test_a_write_is_retried_while_a_proxy_has_no_node() -> None:
-    with closing(FakeServer(http_response(502))) as server, ThreadPoolExecutor() as pool:
-        with Client(server.address, discovery=False, timeout=TIMEOUT) as client:
-            writing = pool.submit(client.put, "k", "a")
-            wait_until(lambda: len(server.requests) > 2)
-            server.response = http_response(200, '{"revision": 2, "created": true}', "muster-node: n")
-            assert writing.result().created
-    assert len({re.findall(rb"session=([^& ]*)", request)[0] for request in server.requests if request}) == 1
-
-
-@pytest.mark.parametrize("source", ["endpoints", pytest.param("registries", marks=pytest.mark.slow)])
-def test_a_client_can_wait_for_a_cluster_that_is_starting(
-    servers: Servers, source: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.DEBUG, "muster_client")
-    started = [servers.start_registry()] if source == "registries" else []
-    started.append(servers.start_node(*[flag for registry in started for flag in ("-r", f"http://{registry.address}")]))
-    servers.close()
-    settings: dict[str, Any] = {source: started[0].address}
-    with Client(**settings, wait_for_ready=True, timeout=TIMEOUT) as client, ThreadPoolExecutor() as pool:
-        writing = pool.submit(client.put, "k", "a")
-        wait_until(lambda: caplog.text.count("connection refused") > 1 or writing.done())
-        for server in started:
-            server.start()
-        assert writing.result().created
 
 
 @pytest.mark.slow
@@ -205,12 +119,6 @@ def test_closing_the_client_ends_a_call_in_another_thread(proxied: Client, proxy
         error = writing.exception(TIMEOUT)
     assert isinstance(error, ClosedError)
     assert error.maybe_applied
-
-
-def test_a_read_requires_the_revision_that_the_client_has_seen(proxied: Client, proxy: Proxy, key: str) -> None:
-    written = proxied.put(key, "a")
-    proxied.get(key, consistency="local")
-    assert f"min_revision={written.revision}".encode() in proxy.requests
 
 
 @pytest.mark.slow

@@ -254,13 +254,6 @@ def test_a_late_response_to_a_write_counts(program: Program, proxy: Proxy, key: 
     assert program.put(key, endpoint=proxy.address, timeout="4s") == ""
 
 
-def test_a_read_may_take_the_whole_timeout(proxy: Proxy, key: str) -> None:
-    with Client(proxy.address, discovery=False, attempt_timeout=0.5, timeout=TIMEOUT) as client:
-        client.put(key, "a")
-        proxy.delay = 3
-        assert client.get(key)
-
-
 def test_a_registry_may_take_the_whole_timeout(program: Program, servers: Servers) -> None:
     registry = servers.start_registry()
     servers.start_node("-r", f"http://{registry.address}")

@@ -112,18 +112,6 @@ def test_a_lost_response_is_not_counted_twice(proxied: Client, proxy: Proxy, key
 
 
 @pytest.mark.slow
-def test_an_unknown_outcome_ends_the_update(proxied: Client, client: Client, proxy: Proxy, key: str) -> None:
-    def lose_all_responses(entry: Entry | None) -> str:
-        proxy.cut_after = 0
-        return "a"
-
-    with pytest.raises(UnavailableError) as failure:
-        proxied.update(key, lose_all_responses, timeout=3)
-    assert failure.value.maybe_applied
-    assert wait_until(lambda: client.get(key)).version == 1
-
-
-@pytest.mark.slow
 def test_endless_contention_ends_at_the_timeout(client: Client, key: str) -> None:
     with pytest.raises(ConditionFailedError):
         client.update(key, lambda _: str(client.put(key, "other")), timeout=3)

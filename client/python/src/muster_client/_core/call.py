@@ -230,6 +230,7 @@ class Call:
             return True
 
         error = response.to_error(writes=writes)
+        self._cluster.may_be_rolled_back |= error.code == "too_stale" and self._cluster.revision > 0
         if isinstance(error, ProtocolError) and self._is_final_status(response.status):
             self._rejections[attempt.endpoint] += 1
         elif isinstance(error, ProtocolError) and not response.is_success:
@@ -258,7 +259,7 @@ class Call:
 
         is_unreachable = False
         if isinstance(error, NoResponseError):
-            self._maybe_applied |= self._request.writes and error.was_sent
+            self._maybe_applied |= self._request.writes and error.was_sent and not error.is_preliminary
             self._silent_nodes[attempt.endpoint] = str(error)
             is_unreachable = not error.was_sent and error.cause is not Cause.SLOW
             self._was_slow |= error.cause is Cause.SLOW

@@ -6,14 +6,17 @@ It moves only to a successor of its cluster, or to a cluster that a registry rec
 returns to a cluster that it knows to be replaced. `client/testdata/takeovers.txt` has the cases.
 """
 
+import logging
 from dataclasses import dataclass
 from random import Random
 
 from ..errors import ClusterReplacedError
-from .messages import Response
+from .messages import Request, Response
 from .routes import Routes
 from .session import Session
 from .settings import Settings
+
+logger = logging.getLogger("muster_client")
 
 HEDGE_COST = 10
 """The tokens that a hedged request costs. Each unhedged response earns one, which limits the extra load to 10 %."""
@@ -50,6 +53,7 @@ class Cluster:
         id: The cluster that the client is pinned to.
         named_id: The last cluster that a registry or a node has confirmed to have the configured name.
         revision: The highest revision that the client has seen. Later reads show at least this state.
+        may_be_rolled_back: Whether a node has failed to reach that revision, and no check of the cluster has begun.
         has_responded: Whether any node has ever responded. If none has, the addresses are probably wrong.
     """
 
@@ -61,6 +65,7 @@ class Cluster:
         self.id: str | None = None
         self.named_id: str | None = None
         self.revision = 0
+        self.may_be_rolled_back = False
         self.has_responded = False
         self._replaced: set[str] = set()
         self._was_served = False
@@ -82,6 +87,25 @@ class Cluster:
     def observe_revision(self, revision: int | None) -> None:
         """Remembers a revision, so that later reads do not show an older state."""
         self.revision = max(self.revision, revision or 0)
+
+    def begin_rollback_check(self) -> Request[None]:
+        """Returns a read whose response lowers `revision` if all disks of the cluster have been rolled back.
+
+        Otherwise every local read would wait for a revision that is lost.
+        """
+        self.may_be_rolled_back = False
+        seen, cluster_id = self.revision, self.id
+
+        def decode(response: Response) -> None:
+            # A linearizable read includes every write that was acknowledged before it. But another call may have seen
+            # a later write meanwhile, and then the next stale read checks again.
+            latest = response.header_number("muster-revision") if response.is_success else None
+            if latest is not None and latest < seen and (seen, cluster_id) == (self.revision, self.id):
+                logger.info("the cluster was rolled back: it is at revision %d, but this client saw %d", latest, seen)
+                self.revision = latest
+
+        query: dict[str, str | int] = {"limit": 1, "keys_only": True, "consistency": "linearizable"}
+        return Request(path="/kv", query=query, cluster_id=cluster_id, decode=decode)
 
     def record_response(self, response: Response, *, keeps_reads: bool) -> None:
         """Learns the leader and the revision from a response of the client's own cluster."""

@@ -34,6 +34,19 @@ _ERROR_CLASSES: dict[str, type[MusterError]] = {
     "too_few_copies": errors.UnavailableError,
     "too_stale": errors.UnavailableError,
 }
+_OTHER_CODES = {
+    "bad_request",
+    "cluster_replaced",
+    "disk_full",
+    "method_not_allowed",
+    "too_large",
+    "unsupported_encoding",
+    "upgrade_pending",
+    "use_kv",
+    "wrong_cluster",
+}
+_UNAPPLIED_CODES = (_ERROR_CLASSES.keys() | _OTHER_CODES) - {"timeout"}
+"""The codes that rule out an applied write, if the error states no outcome. An unknown code rules out nothing."""
 
 
 class Cause(Enum):
@@ -186,8 +199,7 @@ class Response:
             if not is_outage or detail["code"] == "not_ready":
                 return error_from_json(detail, self.endpoint, writes=writes)
         if is_outage:
-            message = f"the proxy at {self.endpoint} got no response from a node (status {self.status})"
-            return errors.UnavailableError(message, maybe_applied=writes)
+            return NoResponseError(self.endpoint, f"a proxy responded with status {self.status}", was_sent=True)
         # With these statuses, a proxy rejects the request itself. With others, it may reject a node's response.
         may_be_forwarded = self.status not in (400, 401, 405, 407, 411, 413, 414, 431)
         reason = f"status {self.status} ({responses.get(self.status, 'unknown')}) without a Muster error"
@@ -212,7 +224,14 @@ class WrongNameError(errors.UnavailableError):
 
 
 class NoResponseError(MusterError):
-    """One attempt got no response. The application never sees this error, only the summary of all attempts."""
+    """One attempt got no response. The application never sees this error, only the summary of all attempts.
+
+    Attributes:
+        was_sent: Whether a server may have received the request.
+        is_preliminary: Whether that request was only a check, so that the attempt's own request was not sent.
+    """
+
+    is_preliminary = False
 
     def __init__(self, endpoint: str, reason: str, *, was_sent: bool, cause: Cause = Cause.OTHER) -> None:
         super().__init__(f"{endpoint}: {reason}")
@@ -227,7 +246,7 @@ def error_from_json(detail: Json, endpoint: str, *, writes: bool) -> MusterError
     outcome = detail.get("outcome")
     if "oldest_revision" in detail and outcome != "unknown":
         return errors.CompactedError(message, oldest_revision=int(detail["oldest_revision"]))
-    is_unknown = outcome == "unknown" if outcome else code in ("internal", "timeout")
+    is_unknown = outcome == "unknown" if outcome else code not in _UNAPPLIED_CODES
     error = _ERROR_CLASSES.get(code, errors.RefusedError)(message, code=code, maybe_applied=writes and is_unknown)
     error.can_read_locally = "local_read_advice" in detail
     return error

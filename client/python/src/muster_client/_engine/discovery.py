@@ -92,6 +92,16 @@ class Discovery:
             interval = URGENT_REFRESH_INTERVAL if self._cluster.routes.needs_leader_address else REFRESH_INTERVAL
             self._start_search_when_due("members", interval, lambda: self._refresh_members(endpoint))
 
+    def check_rollback_when_due(self, endpoint: str) -> None:
+        """Asks a node for the cluster's latest revision, if a node has failed to reach the client's."""
+
+        async def check() -> None:
+            with contextlib.suppress(MusterError):
+                await self._send(endpoint, self._cluster.begin_rollback_check())
+
+        if self._cluster.may_be_rolled_back:
+            self._start_search_when_due("revision", 0, check)
+
     def search_registries_when_due(self) -> None:
         """Asks the registries for nodes again, because requests are failing."""
         if self._settings.registries:
@@ -110,7 +120,8 @@ class Discovery:
             if endpoint == attempt.endpoint:
                 self._transport.rotate_addresses(endpoint)
             response = await self._fetch(endpoint, attempt.request)
-            if "muster-leader" not in response.headers or self._cluster.is_foreign(response):
+            is_served = response.is_success or response.status == 404
+            if not is_served or "muster-leader" not in response.headers or self._cluster.is_foreign(response):
                 raise UnavailableError(f"{endpoint} has no leader either")
             return response
 

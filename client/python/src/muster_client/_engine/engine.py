@@ -191,6 +191,7 @@ class Engine:
         try:
             is_result = call.handle_response(attempt, response, now())
         finally:
+            self.discovery.check_rollback_when_due(response.endpoint)
             if stream and not is_result:
                 stream.close()
         if response.is_from_node and not self.cluster.is_foreign(response):

@@ -32,15 +32,15 @@ async def check_cluster_name(cluster: Cluster, transport: Transport, attempt: At
         check = replace(attempt, request=request, head_timeout=head_timeout, timeout=min(deadline - now(), MAX_WAIT))
         try:
             response, _ = await transport.send(check)
+            if response.status == 421:
+                raise UnavailableError(cluster.describe_foreign_node(response), code="wrong_cluster")
+            if response.status == 404 and response.is_from_node:
+                raise response.to_protocol_error("it does not tell the name of its cluster", writes=False)
+            if not response.is_success:
+                raise response.to_error(writes=False)
         except NoResponseError as error:
-            error.was_sent = False
+            error.is_preliminary = True
             raise
-        if response.status == 421:
-            raise UnavailableError(cluster.describe_foreign_node(response), code="wrong_cluster")
-        if response.status == 404 and response.is_from_node:
-            raise response.to_protocol_error("it does not tell the name of its cluster", writes=False)
-        if not response.is_success:
-            raise response.to_error(writes=False)
         return response
 
     response = await ask(Request(path="/livez", decode=lambda _: ""), attempt.step_timeout)
