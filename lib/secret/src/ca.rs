@@ -10,6 +10,7 @@ use p256::pkcs8::EncodePrivateKey;
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256,
 };
 use ring::hkdf::{HKDF_SHA256, Salt};
 use rustls::pki_types::CertificateDer;
@@ -117,7 +118,8 @@ impl CertificateAuthority {
         params.not_before = (now - DAY).into();
         params.not_after = (now + days * DAY).into();
         let sign = |key| Ok(IssuedCertificate { certificate: params.signed_by(&key, &self.issuer)?, key });
-        KeyPair::generate().and_then(sign).map_err(SecretError::from_certificate_error)
+        // rcgen's default is P-384, which makes a handshake several times slower and adds nothing under a P-256 CA.
+        KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).and_then(sign).map_err(SecretError::from_certificate_error)
     }
 }
 
@@ -155,5 +157,21 @@ impl IssuedCertificate {
     pub fn into_identity(self) -> Result<CertifiedKey, SecretError> {
         CertifiedKey::from_der(vec![self.certificate.into()], self.key.into(), &tls::crypto_provider())
             .map_err(SecretError::from_certificate_error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Secrets;
+
+    #[test]
+    fn servers_and_clients_get_p256_keys() {
+        let secrets = Secrets::generate(true).unwrap();
+        let ca = secrets.signing_ca();
+        let server = ca.issue_server_certificate(&[], SystemTime::now());
+        for issued in [server, ca.issue_user_certificate("ann", "1"), ca.issue_root_user_certificate()] {
+            assert_eq!(issued.unwrap().key.algorithm(), &PKCS_ECDSA_P256_SHA256);
+        }
     }
 }
