@@ -282,6 +282,12 @@ pub(crate) fn lease_keys_prefix(id: LeaseId) -> Vec<u8> {
     row_name(LEASED, id.0.get().to_be_bytes())
 }
 
+/// Parses the name of a row that begins with [`lease_keys_prefix`] into the lease and the key.
+pub(crate) fn parse_leased_row_name(row: &[u8]) -> Option<(LeaseId, &[u8])> {
+    let (prefix, key) = row.split_at_checked(1 + size_of::<u64>())?;
+    Some((parse_lease_row_name(prefix)?, key))
+}
+
 /// Returns the range of row names to scan for `keys`, where each name is `prefix` followed by a key. If `after` is
 /// given, the range starts after that key. `prefix` must begin with the prefix byte of a row family.
 pub(crate) fn row_name_range(prefix: &[u8], keys: &Keys, after: Option<&[u8]>) -> Range<Vec<u8>> {

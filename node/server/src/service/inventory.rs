@@ -2,9 +2,10 @@
 //! may read.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow::Continue;
+use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use muster_api::Key;
 use muster_api::kv::MAX_PAGE;
@@ -15,6 +16,7 @@ use muster_store::model::kv::keys::KeySet;
 use muster_store::model::tally::{Amount, Tally, directory_prefix_lengths};
 use muster_store::model::{Freshness, Keys, LeaseId, ReadError, Rejection};
 use muster_store::state::{KeyRow, Reader};
+use tokio::time::{Instant, sleep};
 
 use super::kv::Keyspace;
 use super::ring::{Ring, RingError};
@@ -28,56 +30,89 @@ const MAX_CONCURRENT_LEASE_LOOKUPS: usize = 64;
 /// Group names are truncated to this many bytes after the prefix.
 const MAX_GROUP_NAME: usize = 1_024;
 
+/// One step of a scan of `/kv` reads this many keys, which takes a few milliseconds.
+const KEYS_PER_STEP: usize = 4_096;
+/// A step ends early with this many groups, which bounds its memory.
+const GROUPS_PER_STEP: usize = 256;
+
+/// A long scan works for this time and then pauses as long, so that it takes at most half of a core.
+const SCAN_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Aggregates key counts and sizes by directory, `depth` levels below a prefix.
-#[derive(Debug, Clone)]
+///
+/// A count reads no single snapshot, so a key that is written or deleted meanwhile may or may not be counted.
+#[derive(Debug)]
 pub struct UsageCounter {
-    prefix: Key,
-    depth: usize,
+    grouping: Grouping,
     groups: Tally<Option<Vec<u8>>, DataSize>,
     total: DataSize,
+}
+
+#[derive(Debug, Clone)]
+struct Grouping {
+    prefix: Key,
+    depth: usize,
+}
+
+/// The result of one step of a scan of `/kv`.
+#[derive(Default)]
+struct ScanStep {
+    groups: Vec<(Vec<u8>, DataSize)>,
+    /// The first key of the next step, or `None` at the end.
+    next: Option<Bytes>,
+}
+
+/// Makes a long scan pause regularly.
+struct Pacer {
+    working_since: Instant,
 }
 
 impl UsageCounter {
     /// Creates a counter that groups the keys `depth` levels below `prefix`. `depth` must be at least 1.
     pub fn new(prefix: Key, depth: usize) -> Self {
-        Self { prefix, depth, groups: Tally::default(), total: DataSize::default() }
+        Self { grouping: Grouping { prefix, depth }, groups: Tally::default(), total: DataSize::default() }
     }
 
     /// Counts the keys and bytes in this node's copy of `/kv`, without loading large values.
-    pub async fn count_kv_usage(self, keyspace: &Keyspace, readable: KeySet) -> Result<Usage, ReadError> {
-        let keys = readable.intersect(&Keys::Prefix(self.prefix.clone().into()));
-        let count = move |reader: &Reader| {
-            let mut counter = self.clone();
-            scan_key_set(reader, &keys, None, |row| counter.count_key(row.key, row.value_len()))?;
-            Ok(counter.into_usage())
-        };
-        Ok(keyspace.read_local_snapshot(count).await?.data)
+    pub async fn count_kv_usage(mut self, keyspace: &Keyspace, readable: KeySet) -> Result<Usage, ReadError> {
+        let mut rest = readable.intersect(&Keys::Prefix(self.grouping.prefix.clone().into()));
+        let mut pacer = Pacer::new();
+        loop {
+            let (grouping, keys) = (self.grouping.clone(), rest.clone());
+            let step = keyspace.read_local_snapshot(move |reader| grouping.count_first_keys(reader, &keys)).await?.data;
+            for (group, stored) in step.groups {
+                self.add(group, stored);
+            }
+            let Some(start) = step.next else { return Ok(self.into_usage()) };
+            rest = rest.intersect(&Keys::Range { start, end: None });
+            pacer.pause_if_due().await;
+        }
     }
 
     /// Counts the keys and bytes in the ring. This scans every record, because hashing scatters the keys of a prefix.
     pub async fn count_ring_usage(mut self, ring: &Ring, readable: KeySet) -> Result<Usage, RingError> {
-        let keys = readable.intersect(&Keys::Prefix(self.prefix.clone().into()));
+        let keys = readable.intersect(&Keys::Prefix(self.grouping.prefix.clone().into()));
         if keys.is_empty() {
             return Ok(self.into_usage());
         }
         let mut scan = ring.start_scan(false).await?;
+        let mut pacer = Pacer::new();
         while let Some(page) = scan.next_page().await? {
             for (key, mut record) in page {
                 record.expire_values(ring.now_timestamp());
                 if record.has_live_value() && keys.contains(&key) {
                     let values = record.versions().iter().flat_map(|version| &version.value);
-                    self.count_key(&key, values.map(|value| value.len()).sum());
+                    let stored = size_of_key(&key, values.map(|value| value.len()).sum());
+                    self.add(self.grouping.group_of(&key).to_vec(), stored);
                 }
             }
+            pacer.pause_if_due().await;
         }
         Ok(self.into_usage())
     }
 
-    fn count_key(&mut self, key: &[u8], value_len: usize) {
-        let start = self.prefix.as_bytes().len();
-        let end = directory_prefix_lengths(key).filter(|end| *end > start).nth(self.depth - 1).unwrap_or(key.len());
-        let stored = DataSize { keys: 1, bytes: (key.len() + value_len) as u64 };
-        self.groups.add(Some(key[..end.min(start + MAX_GROUP_NAME)].to_vec()), stored);
+    fn add(&mut self, group: Vec<u8>, stored: DataSize) {
+        self.groups.add(Some(group), stored);
         self.total.add(stored);
     }
 
@@ -90,8 +125,58 @@ impl UsageCounter {
     }
 }
 
-/// Lists the locks in this node's copy of `/kv`. This scans every key, because etcd clients may create locks under any
-/// prefix.
+impl Grouping {
+    fn group_of<'a>(&self, key: &'a [u8]) -> &'a [u8] {
+        let start = self.prefix.as_bytes().len();
+        let end = directory_prefix_lengths(key).filter(|end| *end > start).nth(self.depth - 1).unwrap_or(key.len());
+        &key[..end.min(start + MAX_GROUP_NAME)]
+    }
+
+    /// Counts as many of `keys` as one step allows. The keys of a group are adjacent.
+    fn count_first_keys(&self, reader: &Reader, keys: &KeySet) -> Result<ScanStep, ReadError> {
+        let mut step = ScanStep::default();
+        let mut counted = 0;
+        for range in keys.ranges() {
+            reader.view_at_revision(None)?.scan(&range, None, |row| {
+                if counted == KEYS_PER_STEP || step.groups.len() == GROUPS_PER_STEP {
+                    step.next = Some(Bytes::copy_from_slice(row.key));
+                    return Ok(Break(()));
+                }
+                counted += 1;
+                let (group, stored) = (self.group_of(row.key), size_of_key(row.key, row.value_len()));
+                match step.groups.last_mut() {
+                    Some((last, sum)) if last == group => sum.add(stored),
+                    Some(_) | None => step.groups.push((group.to_vec(), stored)),
+                }
+                Ok(Continue(()))
+            })?;
+            if step.next.is_some() {
+                break;
+            }
+        }
+        Ok(step)
+    }
+}
+
+impl Pacer {
+    fn new() -> Self {
+        Self { working_since: Instant::now() }
+    }
+
+    async fn pause_if_due(&mut self) {
+        if self.working_since.elapsed() >= SCAN_INTERVAL {
+            sleep(SCAN_INTERVAL).await;
+            self.working_since = Instant::now();
+        }
+    }
+}
+
+fn size_of_key(key: &[u8], value_len: usize) -> DataSize {
+    DataSize { keys: 1, bytes: (key.len() + value_len) as u64 }
+}
+
+/// Lists the locks in this node's copy of `/kv`. etcd's clients may create locks under any prefix, but the key of a lock
+/// always has a granted lease, so only the keys of those leases are searched.
 pub async fn list_locks(
     keyspace: &Keyspace,
     readable: KeySet,
@@ -101,8 +186,8 @@ pub async fn list_locks(
     let list = move |reader: &Reader| {
         let mut locks: BTreeMap<Key, HeldLock> = BTreeMap::new();
         let mut more = false;
-        scan_key_set(reader, &readable, Some(after.as_bytes()), |row| {
-            let Some((prefix, contender)) = parse_lock_key(&row).filter(|(prefix, _)| *prefix > after) else { return };
+        let mut add_contender = |row: KeyRow<'_>| {
+            let Some((prefix, contender)) = parse_lock_key(&row) else { return };
             let holder = match locks.remove(&prefix) {
                 Some(known) if known.token < contender.token => HeldLock { waiting: known.waiting + 1, ..known },
                 Some(known) => HeldLock { waiting: known.waiting + 1, ..contender },
@@ -113,6 +198,16 @@ pub async fn list_locks(
                 locks.pop_last();
                 more = true;
             }
+        };
+        let view = reader.view_at_revision(None)?;
+        reader.visit_leased_keys(|lease, key| {
+            if lock_of(key, Some(lease)).is_none_or(|prefix| prefix <= after.as_bytes()) || !readable.contains(key) {
+                return Ok(());
+            }
+            view.scan(&Keys::One(Bytes::copy_from_slice(key)), None, |row| {
+                add_contender(row);
+                Ok(Continue(()))
+            })
         })?;
         let next = if more { locks.keys().next_back().cloned() } else { None };
         Ok(LockPage { locks: locks.into_values().collect(), next })
@@ -196,17 +291,20 @@ async fn fetch_lease_info(
     Ok(Some(LeaseInfo { id, ttl: Span(time.ttl), remaining_ms: time.remaining.as_millis() as u64, keys, next }))
 }
 
-fn scan_key_set(
-    reader: &Reader,
-    keys: &KeySet,
-    after: Option<&[u8]>,
-    mut visit: impl FnMut(KeyRow<'_>),
-) -> Result<(), ReadError> {
-    for range in keys.ranges() {
-        reader.view_at_revision(None)?.scan(&range, after, |row| {
-            visit(row);
-            Ok(Continue(()))
-        })?;
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_long_scan_pauses_and_then_for_half_of_its_time() {
+        for (steps, pauses) in [(9, 0), (100, 10)] {
+            let (began, step) = (Instant::now(), SCAN_INTERVAL / 10);
+            let mut pacer = Pacer::new();
+            for _ in 0..steps {
+                tokio::time::advance(step).await;
+                pacer.pause_if_due().await;
+            }
+            assert_eq!(began.elapsed(), steps * step + pauses * SCAN_INTERVAL);
+        }
     }
-    Ok(())
 }

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use muster_api::cluster::Activity;
 use muster_api::lease::{LeasePage, LockPage};
+use muster_api::txn::Operation;
+use muster_api::users::KeyspaceKind;
 use muster_e2e::cli::{muster, muster_reading};
 use muster_e2e::cluster::SOON;
 use muster_e2e::http::Http;
@@ -63,6 +65,21 @@ async fn overviews_respect_permissions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_count_of_several_steps_has_each_key_once() {
+    let cluster = Cluster::start_empty().await;
+    let client = cluster.client();
+    for hundred in 0..45 {
+        let puts = (0..100).map(|at| Operation::put(format!("a/{hundred:02}{at:02}"), "v"));
+        puts.fold(client.txn(), |txn, put| txn.then(put)).await.unwrap();
+    }
+    // The first count has one group of too many keys for a step, and the second has too many groups.
+    for (prefix, keys, groups) in [("", 4_500, 1), ("a/0", 1_000, muster_api::usage::MAX_ROWS.min(1_000))] {
+        let usage = client.admin().usage(KeyspaceKind::Kv, &prefix.into(), 1).await.unwrap();
+        assert_eq!((usage.total.keys, usage.total.bytes, usage.groups.len()), (keys, 7 * keys, groups));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn leases_and_locks_come_in_pages() {
     let cluster = Cluster::start_empty().await;
     let client = cluster.client();
@@ -72,10 +89,15 @@ async fn leases_and_locks_come_in_pages() {
         client.put(format!("{name}/{:x}", lease.0), "").lease(lease).await.unwrap();
         leases.push(lease);
     }
+    // A lease may have several keys, and only those that end with its id are locks.
+    for key in [format!("two/{:x}", leases[2].0), format!("two/{:x}", leases[0].0)] {
+        client.put(key, "").lease(leases[2]).await.unwrap();
+    }
     let first: LockPage = cluster.http.get(cluster.nodes[0].url("/locks?limit=1")).ok().await.json();
     assert_eq!((first.locks[0].lease, first.locks[0].waiting), (leases[0], 1));
     let rest = client.admin().locks(first.next.as_ref()).await.unwrap();
-    assert_eq!((rest.locks[0].name.as_bytes(), rest.next), (&b"one/nested"[..], None));
+    let names = Vec::from_iter(rest.locks.iter().map(|lock| (lock.name.as_bytes(), lock.waiting)));
+    assert_eq!((names, rest.next), (vec![(&b"one/nested"[..], 0), (&b"two"[..], 0)], None));
 
     let first: LeasePage = cluster.http.get(cluster.nodes[0].url("/leases?limit=2")).ok().await.json();
     let rest = client.admin().leases(first.next).await.unwrap();

@@ -19,7 +19,7 @@ const MAX_DEPTH: usize = 32;
 
 /// Count keys and bytes by prefix.
 ///
-/// The call takes as long as its scan. For the ring, the node reads all records from their owners.
+/// A long scan pauses half of the time, to leave room for other requests. For the ring, the node reads all records from their owners.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/usage", tag = "operation", operation_id = "usage",
     params(

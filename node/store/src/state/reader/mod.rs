@@ -5,6 +5,7 @@
 
 mod count;
 mod deleted;
+mod leased_keys;
 mod pages;
 mod results;
 mod versions;
