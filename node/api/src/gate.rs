@@ -25,7 +25,8 @@ use muster_common::fair::{self, ClientId};
 use muster_listener::{Peer, RemoteAddr, Tls};
 use muster_server::service::kv::Keyspace;
 use muster_store::model::auth::access::RequiredPermissions;
-use muster_store::model::auth::users::{Permission, Secrets, UserChange, UserError, Users};
+use muster_store::model::auth::roles::{Grants, Permission};
+use muster_store::model::auth::users::{Secrets, UserChange, UserError, Users};
 use muster_store::model::kv::keys::{KeySet, Span};
 use muster_store::model::quota::Owner;
 use muster_store::model::{
@@ -195,8 +196,9 @@ impl AuthGate {
     pub(super) fn request_size_limit(&self, caller: &Caller, limit: usize) -> usize {
         let users = self.users.borrow();
         let Ok(Rights::OfUser(name)) = caller.rights(&users) else { return limit };
-        let may = |access| users.granted_key_ranges(name, access, KeyspaceKind::Kv).next().is_some();
-        if may(Access::Read) || may(Access::Write) { limit } else { limit.min(MAX_UNPRIVILEGED_REQUEST) }
+        let grants = users.grants(name);
+        let has_none = grants.readable(KeyspaceKind::Kv).chain(grants.writable(KeyspaceKind::Kv)).all(KeySet::is_empty);
+        if has_none { limit.min(MAX_UNPRIVILEGED_REQUEST) } else { limit }
     }
 
     /// The number of wrong passwords and invalid tokens received since the node started.
@@ -388,7 +390,7 @@ impl AuthGate {
         trace::record_accessed_keys(|| Some((access, space, keys())));
         let users = self.users.borrow();
         let Rights::OfUser(name) = caller.rights(&users)? else { return Ok(()) };
-        check_permission(&users, name, Permission { access, space, keys: keys() })
+        check_permission(&users.grants(name), name, Permission { access, space, keys: keys() })
     }
 
     /// Returns the set of keys that the caller may read. Listings such as `/usage` and `/leases` are filtered by it.
@@ -396,7 +398,7 @@ impl AuthGate {
         let users = self.users();
         Ok(match caller.rights(&users)? {
             Rights::All => KeySet::union_of([&Keys::ALL]),
-            Rights::OfUser(name) => KeySet::union_of(users.granted_key_ranges(name, Access::Read, space)),
+            Rights::OfUser(name) => KeySet::union_of_sets(users.grants(name).readable(space)),
         })
     }
 
@@ -426,7 +428,8 @@ impl AuthGate {
         let users = self.users();
         let Rights::OfUser(name) = caller.rights(&users)? else { return Ok(()) };
         let needs = RequiredPermissions::for_operation(operation).ok_or_else(|| root_required_denial(name))?;
-        needs.permissions().try_for_each(|wanted| check_permission(&users, name, wanted))
+        let grants = users.grants(name);
+        needs.permissions().try_for_each(|wanted| check_permission(&grants, name, wanted))
     }
 
     /// Checks that the caller may renew a lease. A linearizable read would wait while a long entry is applied, so a
@@ -584,11 +587,11 @@ fn root_required_denial(name: &str) -> Denial {
     Denial::Forbidden(format!("this call needs the role `root`, which {name:?} does not have"))
 }
 
-fn check_permission(users: &Users, name: &str, mut wanted: Permission) -> Result<(), Denial> {
+fn check_permission(grants: &Grants<'_>, name: &str, mut wanted: Permission) -> Result<(), Denial> {
     if !matches!(wanted.keys, Keys::One(_)) && Span::from_keys(&wanted.keys).is_empty() {
         wanted.keys = Keys::One(Bytes::copy_from_slice(wanted.keys.start()));
     }
-    if users.allows(name, &wanted) {
+    if grants.allows(&wanted) {
         return Ok(());
     }
     Err(Denial::Forbidden(format!("{name:?} may not {:.300}", wanted.to_api_permission().to_string())))
@@ -603,7 +606,5 @@ fn check_lease_permission(
     keys: &[Bytes],
 ) -> Result<(), Denial> {
     let Rights::OfUser(name) = author.rights(users)? else { return Ok(()) };
-    let allows =
-        |key: &Bytes| users.granted_key_ranges(name, access, KeyspaceKind::Kv).any(|granted| granted.contains(key));
-    if keys.iter().all(allows) { Ok(()) } else { Err(AccessError::Lease(lease).into()) }
+    if users.grants(name).allows_keys(access, keys) { Ok(()) } else { Err(AccessError::Lease(lease).into()) }
 }

@@ -11,7 +11,8 @@ use muster_etcd_wire::messages::{
 use muster_etcd_wire::{Method, Status};
 use muster_server::service::etcd::parse_permission;
 use muster_store::model::Keys;
-use muster_store::model::auth::users::{Permission, Secrets, UserChange};
+use muster_store::model::auth::roles::Permission;
+use muster_store::model::auth::users::{Secrets, UserChange};
 use muster_store::model::kv::keys::Span;
 use tokio::time::Instant;
 
@@ -76,8 +77,13 @@ pub(super) async fn get_role(call: &Call, RoleRequest { role }: RoleRequest) -> 
         if is_own { PrivilegeLevel::User } else { PrivilegeLevel::Root },
         "RoleGet",
     )?;
-    let permissions =
-        users.roles.get(&role).ok_or(Status::NO_ROLE)?.iter().filter(|given| given.space == KeyspaceKind::Kv);
+    let permissions = users
+        .roles
+        .get(&role)
+        .ok_or(Status::NO_ROLE)?
+        .permissions()
+        .iter()
+        .filter(|given| given.space == KeyspaceKind::Kv);
     let everything = Permission { access: Access::ReadWrite, space: KeyspaceKind::Kv, keys: Keys::ALL };
     let perm = if role == ROOT {
         vec![permission_to_proto(&everything)]

@@ -7,7 +7,7 @@ use muster_api::key::MAX_STORED_KEY;
 use muster_api::users::{Access, KeyspaceKind};
 use muster_etcd_wire::messages::{self as pb, KeyValue, PermissionType};
 use muster_etcd_wire::{Code, Status};
-use muster_store::model::auth::users::Permission;
+use muster_store::model::auth::roles::Permission;
 use muster_store::model::{Keys, LeaseId, Versioned};
 
 /// Validates the `key` and `range_end` fields of an etcd request, and converts them to [`Keys`].

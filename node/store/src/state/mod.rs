@@ -524,7 +524,10 @@ impl State {
     }
 
     fn publish_cluster_rows(&self, ClusterRows { configuration, layout, users }: ClusterRows) {
-        self.users.send_replace(Arc::new(users));
+        // Keep the current copy if it is equal, because its roles have built their indexes.
+        if **self.users.borrow() != users {
+            self.users.send_replace(Arc::new(users));
+        }
         self.configuration.send_replace(Arc::new(configuration));
         if layout.version != self.layout.borrow().version {
             self.layout.send_replace(Arc::new(layout));

@@ -10,7 +10,8 @@ use muster_api::users::{
     Change, ROOT, Scope, Token, TokenRequest, {self as json},
 };
 use muster_api::{ErrorCode, Key};
-use muster_store::model::auth::users::{Permission, Secrets, UserChange, fingerprint};
+use muster_store::model::auth::roles::Permission;
+use muster_store::model::auth::users::{Secrets, UserChange, fingerprint};
 use muster_store::model::{Keys, Rights};
 use serde::Serialize;
 
@@ -60,7 +61,9 @@ pub(super) async fn list_users_and_roles(app: &AppState, request: &HttpRequest) 
     Ok(response::ok_json(&json::Users {
         enabled: all.enabled,
         roles: roles
-            .map(|(name, given)| (name.clone(), given.iter().map(Permission::to_api_permission).collect()))
+            .map(|(name, given)| {
+                (name.clone(), given.permissions().iter().map(Permission::to_api_permission).collect())
+            })
             .collect(),
         users: users
             .map(|(name, user)| {

@@ -17,6 +17,7 @@ use muster_api::key::MAX_STORED_KEY;
 use muster_etcd_wire::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
 use muster_etcd_wire::{Message, grpc};
 use muster_store::model::LeaseId;
+use muster_store::model::auth::roles::Role;
 use muster_store::model::auth::users::{Secrets, User, Users};
 use muster_store::model::backup::{Item, KeyRecord};
 
@@ -117,7 +118,8 @@ fn read_users_and_roles(file: &mut Bolt<impl Read + Seek>) -> io::Result<Users> 
     file.for_each_in_bucket("authRoles", |_, value| {
         let StoredRole { name, permissions } = decode_protobuf(value)?;
         // Skip invalid permissions, which grant no access in etcd either.
-        users.roles.insert(name, permissions.iter().filter_map(|given| parse_permission(given).ok()).collect());
+        let role: Role = permissions.iter().filter_map(|given| parse_permission(given).ok()).collect();
+        users.roles.insert(name, role.into());
         Ok(())
     })?;
     Ok(users)

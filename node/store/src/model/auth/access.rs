@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 use muster_api::users::{Access, KeyspaceKind};
 use serde::{Deserialize, Serialize};
 
-use super::users::{Permission, Users};
+use super::roles::Permission;
+use super::users::Users;
 use crate::model::{Condition, Keys, LeaseId, Lifetime, Operation, Put, Step, Txn};
 
 /// The sender of a request. New variants go at the end.

@@ -6,17 +6,18 @@
 //!
 //! - The role `root` may do everything.
 //! - While authentication is enabled, the user `root` exists and has that role.
+//! - A copy of [`Users`] shares its users and roles with the original, so a change copies only what it affects.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::Arc;
 
-use bytes::Bytes;
-use muster_api::users::{
-    Access, KeyspaceKind, ROOT, Scope, {self as json},
-};
+use imbl::OrdMap;
+use muster_api::users::{Access, KeyspaceKind, ROOT};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::roles::{Grants, Permission, Role};
 use crate::model::Keys;
 use crate::model::kv::keys::Span;
 
@@ -36,9 +37,11 @@ pub struct Users {
     /// The number of changes so far.
     pub changes: u64,
     /// The users, by name.
-    pub users: BTreeMap<String, User>,
-    /// The permissions of each role, sorted by the start of their key ranges.
-    pub roles: BTreeMap<String, Vec<Permission>>,
+    #[serde(with = "as_btree_map")]
+    pub users: OrdMap<String, User>,
+    /// The roles, by name.
+    #[serde(with = "as_btree_map")]
+    pub roles: OrdMap<String, Arc<Role>>,
 }
 
 /// A user.
@@ -57,17 +60,6 @@ pub struct Secrets {
     pub hash: Option<String>,
     /// The key that signs the user's tokens. Changing the password replaces the key, which invalidates the tokens.
     pub signer: [u8; 32],
-}
-
-/// Grants read or write access to a range of keys.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Permission {
-    /// Whether it allows reads, writes or both.
-    pub access: Access,
-    /// The keyspace.
-    pub space: KeyspaceKind,
-    /// The keys.
-    pub keys: Keys,
 }
 
 /// A change to users or roles. The first string in each variant names the user or role. New variants go at the end.
@@ -134,11 +126,16 @@ impl Users {
     ///
     /// # Errors
     /// Returns the error of the first invalid change, or [`UserError::TooMany`] if the result is too large.
-    pub fn apply_changes(mut self, changes: &[UserChange]) -> Result<Self, UserError> {
+    pub fn apply_changes(self, changes: &[UserChange]) -> Result<Self, UserError> {
+        self.apply_changes_and_encode(changes).map(|(users, _)| users)
+    }
+
+    /// Like [`Self::apply_changes`], but also returns the result's row, which the check of the size produces anyway.
+    pub(crate) fn apply_changes_and_encode(mut self, changes: &[UserChange]) -> Result<(Self, Vec<u8>), UserError> {
         changes.iter().try_for_each(|change| self.apply_change(change.clone()))?;
         self.changes += 1;
         match postcard::to_vec(&self) {
-            Ok(bytes) if bytes.len() <= MAX_BYTES => Ok(self),
+            Ok(row) if row.len() <= MAX_BYTES => Ok((self, row)),
             _ => Err(UserError::TooMany),
         }
     }
@@ -182,30 +179,18 @@ impl Users {
             }
             AddRole(name) if self.roles.contains_key(&name) => return Err(UserError::RoleExists),
             AddRole(name) => {
-                self.roles.insert(name, Vec::new());
+                self.roles.insert(name, Arc::default());
             }
             DeleteRole(name) => {
                 self.roles.remove(&name).ok_or(UserError::NoRole)?;
-                for user in self.users.values_mut() {
+                for (_, user) in self.users.iter_mut() {
                     user.roles.retain(|role| *role != name);
                 }
             }
             Allow(_, Permission { keys, .. }) if Span::from_keys(&keys).is_empty() => return Err(UserError::NoKeys),
-            Allow(role, permission) => {
-                let all = self.roles.get_mut(&role).ok_or(UserError::NoRole)?;
-                match all.iter_mut().find(|old| old.applies_to_same_keys(permission.space, &permission.keys)) {
-                    Some(old) => old.access = permission.access,
-                    None => all.push(permission),
-                }
-                all.sort_by(|a, b| a.keys.start().cmp(b.keys.start()));
-            }
+            Allow(role, permission) => self.role_mut(&role)?.allow(permission),
             Disallow(role, space, keys) => {
-                let all = self.roles.get_mut(&role).ok_or(UserError::NoRole)?;
-                all.remove(
-                    all.iter()
-                        .position(|old| old.applies_to_same_keys(space, &keys))
-                        .ok_or(UserError::PermissionNotGranted)?,
-                );
+                self.role_mut(&role)?.disallow(space, &keys).ok_or(UserError::PermissionNotGranted)?;
             }
         }
         Ok(())
@@ -213,6 +198,10 @@ impl Users {
 
     fn user_mut(&mut self, name: &str) -> Result<&mut User, UserError> {
         self.users.get_mut(name).ok_or(UserError::NoUser)
+    }
+
+    fn role_mut(&mut self, name: &str) -> Result<&mut Role, UserError> {
+        self.roles.get_mut(name).map(Arc::make_mut).ok_or(UserError::NoRole)
     }
 
     /// Returns whether a user has the role `root`.
@@ -225,41 +214,10 @@ impl Users {
         self.users.get(user).map(|user| fingerprint(&user.secrets.signer))
     }
 
-    /// Returns the key ranges in `space` to which the user's roles grant `access`.
-    pub fn granted_key_ranges(&self, user: &str, access: Access, space: KeyspaceKind) -> impl Iterator<Item = &Keys> {
-        let roles = self.users.get(user).into_iter().flat_map(|user| &user.roles);
-        let all = roles.filter_map(|role| self.roles.get(role)).flatten().filter(move |given| given.space == space);
-        all.filter(move |given| given.access == access || given.access == Access::ReadWrite).map(|given| &given.keys)
-    }
-
-    /// Returns whether a user's permissions together cover `wanted`.
-    pub fn allows(&self, user: &str, wanted: &Permission) -> bool {
-        let covers = |access| {
-            Span::from_keys(&wanted.keys)
-                .is_covered_by(self.granted_key_ranges(user, access, wanted.space).map(Span::from_keys).collect())
-        };
-        self.is_root(user)
-            || match wanted.access {
-                Access::ReadWrite => covers(Access::Read) && covers(Access::Write),
-                access => covers(access),
-            }
-    }
-}
-
-impl Permission {
-    fn applies_to_same_keys(&self, space: KeyspaceKind, keys: &Keys) -> bool {
-        self.space == space && Span::from_keys(&self.keys) == Span::from_keys(keys)
-    }
-
-    /// Returns the permission as Muster's API shows it.
-    pub fn to_api_permission(&self) -> json::Permission {
-        let keys = match (&self.keys, Span::from_keys(&self.keys)) {
-            (Keys::One(key), _) => Scope::Key(key.clone().into()),
-            (_, all) if all == Span::from_keys(&Keys::ALL) => Scope::Prefix(Bytes::new().into()),
-            (_, span) if span == Span::from_keys(&Keys::Prefix(span.start.clone())) => Scope::Prefix(span.start.into()),
-            (_, Span { start, end }) => Scope::Range { start: start.into(), end: end.map(Into::into) },
-        };
-        json::Permission { access: self.access, keys, keyspace: self.space }
+    /// Returns what a user's roles grant.
+    pub fn grants(&self, user: &str) -> Grants<'_> {
+        let names = self.users.get(user).into_iter().flat_map(|user| &user.roles);
+        Grants(names.filter_map(|name| self.roles.get(name)).map(Arc::as_ref).collect())
     }
 }
 
@@ -315,35 +273,20 @@ impl fmt::Display for UserChange {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use proptest::collection::vec;
-    use proptest::prelude::*;
+/// Stores an [`OrdMap`] exactly like a `BTreeMap`.
+mod as_btree_map {
+    use std::collections::BTreeMap;
 
-    use super::*;
+    use imbl::OrdMap;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    const BYTES: [u8; 3] = [0, 1, 255];
-
-    fn keys() -> impl Strategy<Value = Keys> {
-        let key = || vec(proptest::sample::select(&BYTES[..]), 0..3).prop_map(Bytes::from);
-        prop_oneof![
-            key().prop_map(Keys::One),
-            key().prop_map(Keys::Prefix),
-            (key(), proptest::option::of(key())).prop_map(|(start, end)| Keys::Range { start, end }),
-        ]
+    pub(super) fn serialize<V: Serialize, S: Serializer>(map: &OrdMap<String, V>, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_map(map)
     }
 
-    proptest! {
-        #[test]
-        fn permissions_cover_a_range_if_they_cover_each_key(given in vec(keys(), 0..5), wanted in keys()) {
-            let longer = |keys: &[Vec<u8>]| -> Vec<Vec<u8>> {
-                keys.iter().flat_map(|key| [0, 1, 2, 255].map(|byte| [key, &[byte][..]].concat())).collect()
-            };
-            let one = longer(&[Vec::new()]);
-            let all = [longer(&longer(&one)), longer(&one), one].concat();
-            let expected = all.iter().all(|key| !wanted.contains(key) || given.iter().any(|keys| keys.contains(key)));
-            prop_assert_eq!(Span::from_keys(&wanted).is_covered_by(given.iter().map(Span::from_keys).collect()),
-                expected);
-        }
+    pub(super) fn deserialize<'de, V: Deserialize<'de> + Clone, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<OrdMap<String, V>, D::Error> {
+        Ok(BTreeMap::<String, V>::deserialize(from)?.into_iter().collect())
     }
 }

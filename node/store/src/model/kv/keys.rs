@@ -104,17 +104,20 @@ impl Span {
         !Self { start, end: [&self.end, &other.end].into_iter().flatten().min().cloned() }.is_empty()
     }
 
-    /// Returns whether the union of `spans` covers this span.
-    pub(crate) fn is_covered_by(&self, mut spans: Vec<Self>) -> bool {
-        let mut rest = self.clone();
-        spans.sort();
-        for span in spans {
-            if span.start <= rest.start {
-                let Some(end) = span.end else { return true };
-                rest.start = rest.start.max(end);
-            }
+    /// Returns whether `keys` is this span. Allocates only if both have the same start.
+    pub(crate) fn has_same_keys_as(&self, keys: &Keys) -> bool {
+        (keys.start().is_empty() || *keys.start() == self.start) && Self::from_keys(keys) == *self
+    }
+
+    /// Returns whether the union of `sets` covers this span.
+    pub(crate) fn is_covered_by<'a>(&self, sets: impl Iterator<Item = &'a KeySet> + Clone) -> bool {
+        let mut start = &self.start;
+        while self.end.as_ref().is_none_or(|end| start < end) {
+            let Some(span) = sets.clone().find_map(|set| set.find_span(start)) else { return false };
+            let Some(end) = &span.end else { return true };
+            start = end;
         }
-        rest.is_empty()
+        true
     }
 }
 
@@ -131,7 +134,15 @@ pub struct KeySet(Vec<Span>);
 impl KeySet {
     /// Returns the union of these keys.
     pub fn union_of<'a>(parts: impl IntoIterator<Item = &'a Keys>) -> Self {
-        let mut parts: Vec<Span> = parts.into_iter().map(Span::from_keys).filter(|span| !span.is_empty()).collect();
+        Self::from_spans(parts.into_iter().map(Span::from_keys).filter(|span| !span.is_empty()).collect())
+    }
+
+    /// Returns the union of these sets.
+    pub fn union_of_sets<'a>(sets: impl IntoIterator<Item = &'a Self>) -> Self {
+        Self::from_spans(sets.into_iter().flat_map(|set| &set.0).cloned().collect())
+    }
+
+    fn from_spans(mut parts: Vec<Span>) -> Self {
         parts.sort();
         let mut spans: Vec<Span> = Vec::new();
         for part in parts {
@@ -160,8 +171,13 @@ impl KeySet {
 
     /// Returns whether the set contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
+        self.find_span(key).is_some()
+    }
+
+    /// Returns the span that contains `key`.
+    pub(crate) fn find_span(&self, key: &[u8]) -> Option<&Span> {
         let begun = self.0.partition_point(|span| span.start <= key);
-        self.0[..begun].last().is_some_and(|span| span.end.as_ref().is_none_or(|end| *end > key))
+        self.0[..begun].last().filter(|span| span.end.as_ref().is_none_or(|end| *end > key))
     }
 
     /// Returns the set's ranges in order.

@@ -5,12 +5,12 @@
 //! partly applied write cannot affect the check: a write that spans several batches never changes users, and it
 //! attaches to a lease only keys that its author may write.
 
-use muster_api::users::{Access, KeyspaceKind};
+use muster_api::users::KeyspaceKind;
 
 use super::Applier;
 use crate::error::StateError;
 use crate::model::auth::access::RequiredPermissions;
-use crate::model::auth::users::Users;
+use crate::model::auth::roles::Grants;
 use crate::model::{AccessError, Author, Command, Envelope, Keys, LeaseId, Outcome, Rejection, Rights, Write};
 use crate::rows;
 use crate::rows::LeaseKeys;
@@ -38,23 +38,22 @@ impl Applier<'_> {
             Command::Cluster(_) => None,
         };
         let Some(needs) = needs else { return Ok(Some(AccessError::NotRoot)) };
-        if !needs.permissions().all(|wanted| users.allows(name, &wanted)) {
+        let grants = users.grants(name);
+        if !needs.permissions().all(|wanted| grants.allows(&wanted)) {
             return Ok(Some(AccessError::Keys));
         }
         for lease in needs.leases {
-            if !self.may_write_lease_keys(lease, &users, name)? {
+            if !self.may_write_lease_keys(lease, &grants)? {
                 return Ok(Some(AccessError::Lease(lease)));
             }
         }
         Ok(None)
     }
 
-    /// Returns whether the user `name` may write every key attached to `lease`. Reads at most one key per permission,
+    /// Returns whether `grants` allows writing every key attached to `lease`. Reads at most one key per permission,
     /// because all other writes wait for this check.
-    fn may_write_lease_keys(&self, lease: LeaseId, users: &Users, name: &str) -> Result<bool, StateError> {
-        let covering = |key: &[u8]| {
-            users.granted_key_ranges(name, Access::Write, KeyspaceKind::Kv).find(|keys| keys.contains(key))
-        };
+    fn may_write_lease_keys(&self, lease: LeaseId, grants: &Grants<'_>) -> Result<bool, StateError> {
+        let covering = |key: &[u8]| grants.writable(KeyspaceKind::Kv).find_map(|keys| keys.find_span(key));
         match self.read_lease(lease)?.map(|lease| lease.keys) {
             None | Some(LeaseKeys::None) => return Ok(true),
             Some(LeaseKeys::One(key)) => return Ok(covering(&key).is_some()),
@@ -66,7 +65,7 @@ impl Applier<'_> {
             && let Some((row, _)) = self.read_next_rows(&mut unchecked, 1)?.pop()
         {
             let Some(covered) = covering(&row[prefix.len()..]) else { return Ok(false) };
-            unchecked.start = rows::row_name_range(&prefix, covered, None).end;
+            unchecked.start = rows::row_name_range(&prefix, &covered.clone().into(), None).end;
         }
         Ok(true)
     }

@@ -249,7 +249,7 @@ impl<'a> Applier<'a> {
         }
         match item {
             Item::Setting(name, value) => self.set_row(rows::row_name(CONFIGURATION, name), Some(value.into())),
-            Item::Users(users) => self.set_users(users)?,
+            Item::Users(users) => self.set_users(encode_row_value(&users)?, users),
             Item::Lease { id, ttl_ms, is_key_ttl } => {
                 self.create_lease(Some(id), ttl_ms, is_key_ttl, Owner::Unknown)?;
             }
@@ -413,8 +413,9 @@ impl<'a> Applier<'a> {
             ClusterOperation::Expire { term, seen, leases } => self.expire_leases(*term, *seen, leases)?,
             ClusterOperation::Renew(lease) => return self.renew_lease(*lease),
             ClusterOperation::ChangeUsers(changes) => {
-                match self.get_decoded_row::<Users>(USERS)?.unwrap_or_default().apply_changes(changes) {
-                    Ok(users) => self.set_users(users)?,
+                let current = Users::clone(&self.state.users.borrow());
+                match current.apply_changes_and_encode(changes) {
+                    Ok((users, row)) => self.set_users(row.into(), users),
                     Err(error) => return Ok(Outcome::Rejected(Rejection::Users(error))),
                 }
             }
@@ -457,10 +458,9 @@ impl<'a> Applier<'a> {
 
     /// Stores the users and publishes them immediately, so that they apply to the next write and to every reader that
     /// can see that write.
-    fn set_users(&mut self, users: Users) -> Result<(), StateError> {
-        self.set_row(USERS.to_vec(), Some(encode_row_value(&users)?));
+    fn set_users(&mut self, row: Bytes, users: Users) {
+        self.set_row(USERS.to_vec(), Some(row));
         self.state.users.send_replace(Arc::new(users));
-        Ok(())
     }
 
     /// Returns the cluster version at this position in the log.

@@ -5,7 +5,8 @@ use std::num::NonZeroU64;
 use muster_api::users::{Access, KeyspaceKind, ROOT};
 
 use super::*;
-use crate::model::auth::users::{Permission, Secrets, UserChange};
+use crate::model::auth::roles::Permission;
+use crate::model::auth::users::{Secrets, UserChange};
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::retry::session::WriteId;
 use crate::model::{AccessError, Author, LeaseId, Lifetime, Origin, Rejection, RetryId};
