@@ -443,13 +443,8 @@ impl AuthGate {
         if caller.rights(&self.users())? == Rights::All {
             return Ok(());
         }
-        let (users, author) = (self.users.clone(), caller.author.clone());
-        let check = move |keys: &[Bytes]| {
-            let users = users.borrow().clone();
-            check_lease_permission(&users, &author, Access::Write, lease, keys)
-        };
         if self.keyspace.is_auth_data_current()
-            && let Some(Ok(())) = self.keyspace.check_local_lease_keys(lease, timeout, check).await?
+            && self.keyspace.allows_renewal_locally(lease, &caller.author, timeout).await?
         {
             return Ok(());
         }

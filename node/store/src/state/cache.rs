@@ -103,8 +103,14 @@ impl Cache {
         (slot.is_inline || slot.row.len() < self.min_value_log_row_bytes).then(|| slot.row.clone())
     }
 
+    /// Returns a ticket for inserting or replacing the row of a key.
+    pub(super) fn ticket(&self, key: &[u8]) -> CacheMissTicket {
+        let shard = self.shard_index(key);
+        CacheMissTicket { shard, version: self.shards[shard].lock().version }
+    }
+
     /// Caches a row that was read from the engine after a miss, unless the shard has changed since `ticket` was issued.
-    fn insert_if_shard_unchanged(&self, ticket: CacheMissTicket, key: impl AsRef<[u8]>, row: Bytes) {
+    pub(super) fn insert_if_shard_unchanged(&self, ticket: CacheMissTicket, key: impl AsRef<[u8]>, row: Bytes) {
         let mut shard = self.shards[ticket.shard].lock();
         if shard.version == ticket.version {
             shard.put(key.as_ref(), row, false, self.shard_limit);

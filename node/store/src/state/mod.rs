@@ -32,7 +32,7 @@ use crate::model::backup::Item;
 use crate::model::lessor::Lessor;
 use crate::model::quota::Owner;
 use crate::model::{
-    ClusterOperation, ClusterVersion, Command, Landmarks, LeaseId, Outcome, Position, ReadError, Versioned, Write,
+    ClusterOperation, ClusterVersion, Command, Landmarks, Outcome, Position, ReadError, Versioned, Write,
 };
 use crate::options::StorageOptions;
 use crate::rows;
@@ -49,6 +49,7 @@ mod key_ttls;
 mod offline;
 mod read;
 mod reader;
+mod renewals;
 pub mod snapshot;
 
 #[cfg(any(test, feature = "fuzzing"))]
@@ -84,6 +85,8 @@ pub struct State {
     pub(crate) format: Option<Arc<Format>>,
     options: StorageOptions,
     cache: Cache,
+    /// Who may renew which lease, see [`renewals`].
+    allowed_renewals: Cache,
     current: RwLock<Arc<Generation>>,
     applier: Mutex<ApplierState>,
     /// Held while a generation is created for a snapshot, so that each generation gets a unique number.
@@ -215,11 +218,14 @@ impl State {
         let sessions = Sessions::load(&generation)?;
         let ClusterRows { configuration, layout, users } = ClusterRows::read_latest(&generation)?;
         let progress = to_apply_progress(&applied);
+        let cache_bytes = Engine::row_cache_bytes(options.cache_bytes);
+        let renewal_bytes = cache_bytes / renewals::CACHE_DIVISOR;
         Ok(Self {
             dir: dir.to_owned(),
             format: None,
             options: options.clone(),
-            cache: Cache::new(Engine::row_cache_bytes(options.cache_bytes), options.thresholds.medium_row_bytes),
+            cache: Cache::new(cache_bytes - renewal_bytes, options.thresholds.medium_row_bytes),
+            allowed_renewals: Cache::new(renewal_bytes, usize::MAX),
             current: RwLock::new(Arc::new(generation)),
             avoid_cache: AtomicBool::new(applied.is_write_partially_applied()),
             lessor: Mutex::new(lessor),
@@ -289,17 +295,6 @@ impl State {
         let oldest = self.progress.borrow().history.oldest_readable_revision();
         let hold = self.hold_history(oldest);
         Reader::new(self.current_generation(), hold)
-    }
-
-    /// Like [`Reader::check_lease_keys`], but also works in the middle of a delete that has outgrown the history. The
-    /// result may lack keys that are being deleted. Blocks.
-    pub fn check_latest_lease_keys<E>(
-        &self,
-        id: LeaseId,
-        check: impl Fn(&[Bytes]) -> Result<(), E>,
-    ) -> Result<Option<Result<(), E>>, ReadError> {
-        let hold = self.hold_history(u64::MAX);
-        Reader::including_partial_write(self.current_generation(), hold)?.check_lease_keys(id, check)
     }
 
     /// Blocks the applier until the result is dropped. Tests use it in place of a long entry.
@@ -497,6 +492,7 @@ impl State {
         // Clearing the cache also keeps reads that are in progress on the old generation from inserting their rows
         // afterwards.
         self.cache.clear();
+        self.allowed_renewals.clear();
         self.avoid_cache.store(applied.is_write_partially_applied(), Ordering::SeqCst);
         *self.lock_lessor() = lessor;
         // The old generation is deleted once its last reader has finished.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use muster_replication::raft::{LeaseCall, LeaseTime};
 use muster_store::disk::reservation;
 use muster_store::model::quota::{MAX_LEASES, Owner};
-use muster_store::model::{Freshness, LeaseId, Operation, Origin, Outcome, ReadError, Rejection, WriteError};
+use muster_store::model::{Author, Freshness, LeaseId, Operation, Origin, Outcome, ReadError, Rejection, WriteError};
 use muster_store::state::{Reader, State};
 use tokio::time::Instant;
 
@@ -60,16 +60,19 @@ impl Keyspace {
         Ok((time, self.disk.run_promptly(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))
     }
 
-    /// Passes a lease's keys in the local state, which may be stale, to `check`. Returns `None` if this node does not know
-    /// the lease.
-    pub async fn check_local_lease_keys<E: Send + 'static>(
+    /// Returns whether the local state, which may be stale, [allows](State::allows_renewal) `author` to renew a lease.
+    pub async fn allows_renewal_locally(
         &self,
         id: LeaseId,
+        author: &Author,
         timeout: Duration,
-        check: impl Fn(&[Bytes]) -> Result<(), E> + Send + 'static,
-    ) -> Result<Option<Result<(), E>>, ReadError> {
+    ) -> Result<bool, ReadError> {
         self.check_serves_reads()?;
-        self.disk.run_promptly(Instant::now() + timeout, move |state| state.check_latest_lease_keys(id, check)).await
+        if self.state.allows_renewal_if_cached(id, author) {
+            return Ok(true);
+        }
+        let author = author.clone();
+        self.disk.run_promptly(Instant::now() + timeout, move |state| state.allows_renewal(id, &author)).await
     }
 
     /// Lists all leases with a linearizable read. Fails if keys with a TTL make them too many for one response.

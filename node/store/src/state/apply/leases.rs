@@ -149,6 +149,7 @@ impl Applier<'_> {
         if let Some(id) = to
             && let Some(lease) = self.read_lease(id)?
         {
+            self.batch.grown_leases.push(id);
             match lease.keys.clone() {
                 LeaseKeys::None => return self.set_lease_keys(id, lease, LeaseKeys::One(Bytes::copy_from_slice(key))),
                 LeaseKeys::One(first) => {

@@ -115,6 +115,8 @@ struct Batch {
     events: Option<(EventLogPosition, Vec<u8>)>,
     /// The lease timers to set or remove in the lessor.
     timers: Vec<(LeaseId, Option<TimerStart>)>,
+    /// The leases that got a key.
+    grown_leases: Vec<LeaseId>,
     garbage: Garbage,
     /// Whether any revision in the batch changes more than one key.
     has_multi_key_revision: bool,
@@ -308,6 +310,7 @@ impl<'a> Applier<'a> {
         }
         debug_assert!(batch.full_rows.is_empty(), "a row in the value log has no stub in its batch");
         self.state.avoid_cache.store(applied.is_write_partially_applied(), Ordering::SeqCst);
+        batch.grown_leases.into_iter().for_each(|id| self.state.forget_allowed_renewal(id));
         // Start and stop the lease timers.
         if !batch.timers.is_empty() {
             let mut lessor = self.state.lock_lessor();

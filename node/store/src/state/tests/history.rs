@@ -43,15 +43,15 @@ fn a_delete_beyond_the_size_limit_drops_its_own_first_events() {
     let dir = tempfile::tempdir().unwrap();
     let state = open_started(&dir);
     fill(&state, 1, 40, &"v".repeat(20_000));
+    let (lease, ann) = access::add_ann_with_lease(&state, 2);
     state.set_history_size_limit(100_000);
     state.lock_applier().unwrap().crash_after = Some(4);
-    let delete = || [entry(2, 0, vec![plain(delete_prefix("p/"))])];
+    let delete = || [entry(3, 0, vec![plain(delete_prefix("p/"))])];
     state.apply(&delete()).unwrap_err();
     let copy = crashed_copy(&dir);
     let state = open(&copy);
     assert!(matches!(state.get(b"p/000000"), Err(ReadError::NotReady(_))), "half of the delete is visible");
-    let checked = state.check_latest_lease_keys("1".parse().unwrap(), |_| Ok::<(), ()>(()));
-    assert_eq!(checked, Ok(None), "renewals can still be authorized");
+    assert_eq!(state.allows_renewal(lease, &ann), Ok(true), "renewals can still be authorized");
     state.set_history_size_limit(100_000);
     assert_eq!(state.apply(&delete()).unwrap(), [[Outcome::PrefixDeleted { revision: 42, deleted: 40 }]]);
     assert!(state.history_bytes() < 250_000, "{}", state.history_bytes());

@@ -12,6 +12,7 @@ use crate::model::{
 };
 use crate::threads::tests::crash::copy;
 
+mod access;
 mod authors;
 mod bit_flips;
 mod corruption;
