@@ -95,6 +95,9 @@ pub enum StateError {
     /// The sender of a snapshot stopped early. The state is unchanged.
     #[error("the sender stopped before the snapshot was complete")]
     IncompleteSnapshot,
+    /// A backup repeats a key or a lease, or has them in an order in which no release writes them.
+    #[error("the backup's keys or leases are out of order")]
+    UnorderedBackup,
 
     /// The ring's store has been closed.
     #[error("the ring store is closed")]

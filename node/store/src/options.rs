@@ -100,6 +100,8 @@ pub struct Thresholds {
     /// The memory for the rows of one part of a bulk delete, which is enough for about 100,000 short keys. Each part becomes a table, so with
     /// smaller parts the delete would have to wait for merges.
     pub(crate) bulk_part_bytes: usize,
+    /// The memory of each sort in a restore. Two sorts collect rows at a time, and three for a snapshot of etcd.
+    pub(crate) sort_buffer_bytes: usize,
     /// A scan reads this many rows in the time of one point read.
     pub(crate) rows_per_lookup: usize,
     /// The initial number of keys that one key counter spans. Scanning them takes about a millisecond.
@@ -140,6 +142,7 @@ impl Thresholds {
         batch_bytes: 1 << 20,
         bulk_delete_keys: 8_192,
         bulk_part_bytes: memory::BULK_DELETE_PART.unscaled,
+        sort_buffer_bytes: 8 << 20,
         rows_per_lookup: 16,
         span_keys: 1_024,
         counter_bytes: 1 << 20,
@@ -157,6 +160,7 @@ impl Thresholds {
         collection_pause_factor: 0,
         history_segment_bytes: 16 << 10,
         bulk_delete_keys: 2,
+        sort_buffer_bytes: 128,
         rows_per_lookup: 1,
         span_keys: 1,
         min_skipped_spans: 1,
@@ -182,6 +186,7 @@ impl Thresholds {
         batch_bytes: 256,
         bulk_delete_keys: 2,
         bulk_part_bytes: 4 << 10,
+        sort_buffer_bytes: 512,
         rows_per_lookup: 1,
         span_keys: 1,
         counter_bytes: 1 << 10,

@@ -223,6 +223,21 @@ pub(crate) enum LeaseKeys {
     InRows,
 }
 
+impl LeaseKeys {
+    /// Adds a key. Returns the keys that now need [a row of their own](leased_row_name).
+    pub(crate) fn attach(&mut self, key: &[u8]) -> Vec<Bytes> {
+        let key = Bytes::copy_from_slice(key);
+        match std::mem::replace(self, Self::InRows) {
+            Self::None => {
+                *self = Self::One(key);
+                Vec::new()
+            }
+            Self::One(first) => vec![first, key],
+            Self::InRows => vec![key],
+        }
+    }
+}
+
 /// The last delete of a key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Deletion {
@@ -280,6 +295,11 @@ pub(crate) fn parse_deadline_row_name(row: &[u8]) -> Option<(u64, LeaseId)> {
 /// Returns the prefix of the rows that list a lease's keys.
 pub(crate) fn lease_keys_prefix(id: LeaseId) -> Vec<u8> {
     row_name(LEASED, id.0.get().to_be_bytes())
+}
+
+/// Returns the name of the row that lists `key` among the keys of a lease.
+pub(crate) fn leased_row_name(id: LeaseId, key: &[u8]) -> Vec<u8> {
+    [&lease_keys_prefix(id), key].concat()
 }
 
 /// Parses the name of a row that begins with [`lease_keys_prefix`] into the lease and the key.

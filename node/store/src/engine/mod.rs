@@ -28,6 +28,7 @@ mod repair;
 mod scan;
 mod snapshot;
 mod sorted_rows;
+mod sorter;
 mod verify;
 mod view;
 
@@ -50,6 +51,7 @@ use self::pace::{MergeFilterFactory, WriteThrottle};
 pub(crate) use self::scan::RowIter;
 pub(crate) use self::snapshot::Snapshot;
 pub(crate) use self::sorted_rows::{BulkRows, SortedRows};
+pub(crate) use self::sorter::RowSorter;
 pub(crate) use self::verify::TableCheck;
 use self::view::{Tables, View};
 use crate::corruption::CorruptionMarks;
@@ -68,6 +70,9 @@ const BLOCK_CACHE_DIVISOR: u64 = 8;
 
 /// The rows to change. `None` removes a row.
 pub(crate) type Rows = BTreeMap<Vec<u8>, Option<Bytes>>;
+
+/// Takes the name and the value of the next row of [an ingestion](Engine::ingest_sorted_rows).
+pub(crate) type WriteRow<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), StateError> + 'a;
 
 /// The storage engine. Dropping it loses any batches that have not been flushed.
 pub(crate) struct Engine {
@@ -242,6 +247,13 @@ impl Engine {
         Ok(stub)
     }
 
+    /// Starts an fsync of the value log if one is due. Only a writer that commits no batches needs to call this.
+    pub(crate) fn sync_values_in_background(&self) {
+        if self.value_log().needs_sync() {
+            self.shared.wake_background_threads(&mut self.shared.status.lock());
+        }
+    }
+
     /// Commits row changes that are not in the write-ahead log, and that a crash before the next flush therefore loses.
     /// Waits only if the memtable is full.
     pub(crate) fn commit_without_log_entry(&self, rows: &Rows) -> Result<(), StateError> {
@@ -391,7 +403,7 @@ impl Engine {
     /// that it is given. The rows are durable when this returns. The engine must be empty, and have no other writer.
     pub(crate) fn ingest_sorted_rows(
         &self,
-        fill: impl FnOnce(&mut dyn FnMut(&[u8], &[u8]) -> Result<(), StateError>) -> Result<(), StateError>,
+        fill: impl FnOnce(&mut WriteRow<'_>) -> Result<(), StateError>,
     ) -> Result<(), StateError> {
         let shared = &self.shared;
         let error = |error| shared.convert_error(&error);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::auth::users::Users;
 use super::{LeaseId, Versioned};
 
-/// A part of a backup. Leases come before their keys. New variants go at the end.
+/// A part of a backup. All leases come before the first key. New variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Item {
     /// Marks the end of the backup.
@@ -28,6 +28,15 @@ pub enum Item {
     /// A key and its value. A value of `None` deletes the key, which happens only when replaying the history in an etcd
     /// snapshot.
     Key(Bytes, Option<KeyRecord>),
+}
+
+/// The order of the keys among the items of a restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyOrder {
+    /// Each key comes once, in ascending order, as in Muster's backups.
+    Sorted,
+    /// The items are changes, and the last change of a key counts, as in etcd's snapshots.
+    History,
 }
 
 /// A key's value and metadata in a backup. It is separate from [`Versioned`], so that a new field there cannot change

@@ -28,7 +28,6 @@ use crate::disk::{DiskSpace, DiskState};
 use crate::files::{Access, OpenError};
 use crate::format::Format;
 use crate::model::auth::users::Users;
-use crate::model::backup::Item;
 use crate::model::lessor::Lessor;
 use crate::model::quota::Owner;
 use crate::model::{
@@ -39,6 +38,7 @@ use crate::rows;
 use crate::threads::{Mutex, RwLock};
 
 mod apply;
+mod backup;
 mod cache;
 mod digest;
 mod disk_reads;
@@ -57,7 +57,7 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use apply::{Applier, ApplierState, SessionUsage, Sessions};
+use apply::{ApplierState, SessionUsage, Sessions};
 pub(crate) use cache::Cache;
 pub use digest::{Agreement, Checkpoint, StateDigest};
 pub(crate) use generation::{Generation, open_engine_read_only};
@@ -365,26 +365,6 @@ impl State {
         let snapshot = generation.engine()?.snapshot();
         let applied = read::parse_applied_or_default(&generation, snapshot.get(APPLIED)?)?;
         Ok((applied.position, read::decode_row_or_default(&generation, &snapshot, LANDMARKS)?))
-    }
-
-    /// Fills an empty state with the items of a backup, as if the entry at `position` had written them. Afterwards the
-    /// store is at `revision`, its history begins there, and all leases start at `log_time_ms`. Blocks.
-    pub fn load_backup(
-        &self,
-        position: Position,
-        revision: u64,
-        log_time_ms: u64,
-        items: impl FnOnce(&mut dyn FnMut(Item) -> Result<(), StateError>) -> Result<(), StateError>,
-    ) -> Result<(), StateError> {
-        let mut applier = self.lock_applier()?;
-        let generation = self.current_generation();
-        applier.applied = AppliedState { log_time_ms, ..AppliedState::from_position(position) };
-        applier.applied.skip_to_revision(revision);
-        let mut batch = Applier::new(self, &generation, &mut applier);
-        items(&mut |item| batch.load_backup_item(item))?;
-        batch.commit()?;
-        self.progress.send_replace(to_apply_progress(&applier.applied));
-        generation.engine()?.flush().map(drop)
     }
 
     /// Applies entries only if doing so cannot block, and then takes a few microseconds per write. If applying might

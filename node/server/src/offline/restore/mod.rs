@@ -37,7 +37,7 @@ use muster_store::error::StateError;
 use muster_store::files::layout::{LOADING, LOG, REPLAY, RING};
 use muster_store::files::{layout, remove_path_if_exists};
 use muster_store::model::auth::users;
-use muster_store::model::backup::{Item, RestoreId};
+use muster_store::model::backup::{Item, KeyOrder, RestoreId};
 use muster_store::model::{ClusterOperation, Position, records, settings};
 use muster_store::options::StorageOptions;
 use muster_store::storage::Storage;
@@ -513,7 +513,8 @@ fn load_keyspaces(
 ) -> Result<(bool, Vec<Uuid>), Box<dyn Error + Send + Sync>> {
     let now = world::wall_clock();
     let mut inherited = Vec::new();
-    storage.state().load_backup(LOADED_POSITION, revision, now.as_millis() as u64, |add| {
+    let order = if matches!(source, Source::Etcd(..)) { KeyOrder::History } else { KeyOrder::Sorted };
+    storage.state().load_backup(LOADED_POSITION, revision, now.as_millis() as u64, order, |add| {
         let loaded = source.for_each_item(&mut |item| match item {
             Item::Setting(name, _) if !settings::is_kept_by_restore(&name, is_successor(how)) => Ok(()),
             item => {

@@ -13,6 +13,7 @@ use muster_ring_core::record::timestamp_from_millis;
 use muster_ring_core::{Actor, CausalContext, Layout, Metadata, Record, Write};
 use muster_store::datadir::identity::Identity;
 use muster_store::files::layout::RING;
+use muster_store::model::backup::KeyOrder;
 use muster_store::model::{ClusterOperation, Position};
 use muster_store::options::StorageOptions;
 use muster_store::ring::{RingKey, RingMember};
@@ -65,7 +66,8 @@ pub(in crate::offline) fn adopt_ring_files(dir: &LockedDir, ring: Uuid) -> Resul
     let (node, name) = (world::uuid(), String::new());
     Identity::create(dir.path(), node)?.set_isolated()?;
     let storage = Storage::open_locked(dir, &StorageOptions::default())?;
-    storage.state().load_backup(LOADED_POSITION, 1, world::wall_clock().as_millis() as u64, |_| Ok(()))?;
+    let now_ms = world::wall_clock().as_millis() as u64;
+    storage.state().load_backup(LOADED_POSITION, 1, now_ms, KeyOrder::Sorted, |_| Ok(()))?;
     let (_, member) = create_layout(&storage, ring, node, &name)?;
     member.write(&dir.path().join(RING))?;
     let at = Position { term: LOADED_POSITION.term + 1, index: LOADED_POSITION.index + 2 };

@@ -7,7 +7,6 @@ use crate::engine::Garbage;
 use crate::error::StateError;
 use crate::event_log::EventLogPosition;
 use crate::event_log::record::{EXPIRED, EventRecord};
-use crate::model::backup::KeyRecord;
 use crate::model::quota::Owner;
 use crate::model::{
     Compare, Cursor, Increment, IncrementError, Keys, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection,
@@ -267,18 +266,6 @@ impl Applier<'_> {
     fn read_value(&self, key: &[u8], stored: Bytes) -> Result<Versioned, StateError> {
         let row = self.generation.engine()?.value_log().view().resolve_stub(key, stored)?;
         rows::parse_key_row(&row).ok_or_else(|| self.generation.corrupt_row_error(key))
-    }
-
-    /// Restores a key with its metadata from a backup, or removes the key if `found` is `None`.
-    pub(super) fn load_key_from_backup(&mut self, key: &[u8], found: Option<KeyRecord>) -> Result<(), StateError> {
-        let before = self.read_key_row(key)?.and_then(|(_, head)| head.lease);
-        self.move_key_between_leases(key, before, found.as_ref().and_then(|found| found.lease))?;
-        let Some(KeyRecord { value, content_type, create_revision, modify_revision, version, lease }) = found else {
-            self.set_row(rows::row_name(KEY, key), None);
-            return Ok(());
-        };
-        let head = RowHeader { create: create_revision, modify: modify_revision, version, lease, address: None };
-        self.store_key_row(key, rows::encode_key_row(head, content_type.as_deref(), &value)).map(drop)
     }
 
     pub(super) fn delete_key(&mut self, key: &[u8], (previous, head): Row) -> Result<(), StateError> {

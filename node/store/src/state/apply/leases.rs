@@ -11,7 +11,7 @@ use crate::error::StateError;
 use crate::model::quota::{MAX_LEASES, Owner};
 use crate::model::{Keys, LeaseId, Outcome, Rejection};
 use crate::rows;
-use crate::rows::{Lease, LeaseKeys};
+use crate::rows::{Lease, LeaseKeys, leased_row_name};
 
 impl Applier<'_> {
     pub(super) fn read_lease(&self, id: LeaseId) -> Result<Option<Lease>, StateError> {
@@ -150,15 +150,13 @@ impl Applier<'_> {
             && let Some(lease) = self.read_lease(id)?
         {
             self.batch.grown_leases.push(id);
-            match lease.keys.clone() {
-                LeaseKeys::None => return self.set_lease_keys(id, lease, LeaseKeys::One(Bytes::copy_from_slice(key))),
-                LeaseKeys::One(first) => {
-                    self.set_row(leased_row_name(id, &first), Some(Bytes::new()));
-                    self.set_lease_keys(id, lease, LeaseKeys::InRows)?;
-                }
-                LeaseKeys::InRows => {}
+            let mut keys = lease.keys.clone();
+            for key in keys.attach(key) {
+                self.set_row(leased_row_name(id, &key), Some(Bytes::new()));
             }
-            self.set_row(leased_row_name(id, key), Some(Bytes::new()));
+            if keys != lease.keys {
+                self.set_lease_keys(id, lease, keys)?;
+            }
         }
         Ok(())
     }
@@ -176,8 +174,4 @@ impl Applier<'_> {
         self.set_row(rows::lease_row_name(id), Some(encode_row_value(&Lease { keys, ..lease })?));
         Ok(())
     }
-}
-
-fn leased_row_name(id: LeaseId, key: &[u8]) -> Vec<u8> {
-    [&rows::lease_keys_prefix(id), key].concat()
 }

@@ -39,9 +39,7 @@ use crate::error::StateError;
 use crate::event_log::EventLogPosition;
 use crate::event_log::record::EventRecord;
 use crate::model::auth::users::Users;
-use crate::model::backup::Item;
 use crate::model::lessor::TimerStart;
-use crate::model::quota::Owner;
 use crate::model::{
     ClusterOperation, ClusterVersion, Command, Cursor, Landmarks, LeaseId, Outcome, Position, Rejection, Write, records,
 };
@@ -242,23 +240,6 @@ impl<'a> Applier<'a> {
     /// Log time never goes backwards, even if the leader's clock is behind.
     fn advance_log_time(&mut self, log_time_ms: u64) {
         self.applier_state.applied.log_time_ms = self.applier_state.applied.log_time_ms.max(log_time_ms);
-    }
-
-    /// Adds an item from a backup, without recording an event.
-    pub(super) fn load_backup_item(&mut self, item: Item) -> Result<(), StateError> {
-        if self.batch.size() > self.thresholds.batch_bytes {
-            self.commit()?;
-        }
-        match item {
-            Item::Setting(name, value) => self.set_row(rows::row_name(CONFIGURATION, name), Some(value.into())),
-            Item::Users(users) => self.set_users(encode_row_value(&users)?, users),
-            Item::Lease { id, ttl_ms, is_key_ttl } => {
-                self.create_lease(Some(id), ttl_ms, is_key_ttl, Owner::Unknown)?;
-            }
-            Item::Key(key, found) => self.load_key_from_backup(&key, found)?,
-            Item::End => {}
-        }
-        Ok(())
     }
 
     /// Commits the pending batch, which makes it visible to readers. Returns whether the replicated configuration or
@@ -539,6 +520,6 @@ impl<'a> Applier<'a> {
     }
 }
 
-fn encode_row_value(value: &impl Serialize) -> Result<Bytes, StateError> {
+pub(super) fn encode_row_value(value: &impl Serialize) -> Result<Bytes, StateError> {
     postcard::to_vec(value).map(Bytes::from).map_err(StateError::Encode)
 }

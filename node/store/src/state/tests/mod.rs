@@ -14,6 +14,7 @@ use crate::threads::tests::crash::copy;
 
 mod access;
 mod authors;
+mod backups;
 mod bit_flips;
 mod corruption;
 mod engine;

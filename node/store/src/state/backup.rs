@@ -1,0 +1,207 @@
+//! Fills an empty state from the items of a backup. The rows go straight into tables, in one sorted run.
+//!
+//! ```text
+//! leases ──> sort by deadline or id ──> rows e, g
+//! keys ───────────────────────────────> rows k
+//! leases and their keys ──> sort by id ──> rows l ──> rows o
+//! settings, users and the applied position ──> one batch, which is committed last
+//! ```
+//!
+//! Memory stays bounded however many keys and leases there are, because the sorts spill to disk.
+
+use bytes::Bytes;
+
+use super::apply::encode_row_value;
+use super::{ClusterRows, Generation, State, read, to_apply_progress};
+use crate::engine::{RowSorter, Rows, WriteRow};
+use crate::error::StateError;
+use crate::model::backup::{Item, KeyOrder, KeyRecord};
+use crate::model::quota::Owner;
+use crate::model::{LeaseId, Position};
+use crate::rows::{APPLIED, AppliedState, CONFIGURATION, KEY, Lease, LeaseKeys, RowHeader, USERS};
+use crate::{rows, values};
+
+impl State {
+    /// Fills an empty state with the items of a backup, as if the entry at `position` had written them. Afterwards the
+    /// store is at `revision`, its history begins there, and all leases start at `log_time_ms`. After an error, the
+    /// state must be discarded. Blocks.
+    pub fn load_backup(
+        &self,
+        position: Position,
+        revision: u64,
+        log_time_ms: u64,
+        order: KeyOrder,
+        items: impl FnOnce(&mut dyn FnMut(Item) -> Result<(), StateError>) -> Result<(), StateError>,
+    ) -> Result<(), StateError> {
+        let mut applier = self.lock_applier()?;
+        let generation = self.current_generation();
+        let engine = generation.engine()?;
+        let mut applied = AppliedState { log_time_ms, ..AppliedState::from_position(position) };
+        applied.skip_to_revision(revision);
+        let mut batch = Rows::new();
+        engine.ingest_sorted_rows(|write| {
+            let new_sorter = || RowSorter::new(&generation.dir, self.options.thresholds.sort_buffer_bytes);
+            let mut loader = BackupLoader {
+                generation: &generation,
+                applied: &mut applied,
+                batch: &mut batch,
+                tables: TableWriter { write, last_name: Vec::new() },
+                lease_index: Some(new_sorter()),
+                changes: (order == KeyOrder::History).then(new_sorter),
+                leases: new_sorter(),
+                leased_keys: new_sorter(),
+            };
+            items(&mut |item| loader.add_item(item))?;
+            loader.finish()
+        })?;
+        batch.insert(APPLIED.to_vec(), Some(rows::encode_applied_state(&applied)?));
+        engine.commit(&batch, applied.position)?;
+        engine.flush()?;
+
+        *self.lock_lessor() = read::load_lessor(&generation)?;
+        self.publish_cluster_rows(ClusterRows::read_latest(&generation)?);
+        self.progress.send_replace(to_apply_progress(&applied));
+        applier.applied = applied;
+        Ok(())
+    }
+}
+
+/// Turns the items of a backup into rows, in the order of their names.
+struct BackupLoader<'a> {
+    generation: &'a Generation,
+    applied: &'a mut AppliedState,
+    /// The few rows that are committed after the tables are complete.
+    batch: &'a mut Rows,
+    tables: TableWriter<'a>,
+    /// The rows that index the leases. They sort before the keys, so this is `None` once a key has been written.
+    lease_index: Option<RowSorter>,
+    /// For [`KeyOrder::History`]: each change of a key, with an empty row for a delete.
+    changes: Option<RowSorter>,
+    /// By lease id: the row of each lease, and then each of its keys. A byte before the value tells them apart.
+    leases: RowSorter,
+    /// The rows that list the keys of the leases that have several.
+    leased_keys: RowSorter,
+}
+
+const LEASE_TAG: u8 = 0;
+const KEY_TAG: u8 = 1;
+
+impl BackupLoader<'_> {
+    fn add_item(&mut self, item: Item) -> Result<(), StateError> {
+        match item {
+            Item::Setting(name, value) => {
+                self.batch.insert(rows::row_name(CONFIGURATION, name), Some(value.into()));
+            }
+            Item::Users(users) => {
+                self.batch.insert(USERS.to_vec(), Some(encode_row_value(&users)?));
+            }
+            Item::Lease { id, ttl_ms, is_key_ttl } => self.add_lease(id, ttl_ms, is_key_ttl)?,
+            Item::Key(key, found) => {
+                let stored = found.map(|found| self.store_row(&key, found)).transpose()?.unwrap_or_default();
+                match &mut self.changes {
+                    Some(changes) => changes.push(&key, &[&stored])?,
+                    None => self.write_key(&key, &stored)?,
+                }
+            }
+            Item::End => {}
+        }
+        Ok(())
+    }
+
+    fn add_lease(&mut self, id: LeaseId, ttl_ms: u64, is_key_ttl: bool) -> Result<(), StateError> {
+        let log_time_ms = self.applied.log_time_ms;
+        let lease = Lease { ttl_ms, index: 0, log_time_ms, is_key_ttl, keys: LeaseKeys::None, owner: Owner::Unknown };
+        self.applied.key_ttls += u64::from(is_key_ttl);
+        self.lease_index.as_mut().ok_or(StateError::UnorderedBackup)?.push(&lease.index_row_name(id), &[])?;
+        self.leases.push(&rows::lease_row_name(id), &[&[LEASE_TAG], &encode_row_value(&lease)?])
+    }
+
+    /// Encodes the row of a key, and moves it to the value log if it is large. Returns the row or its stub.
+    fn store_row(&mut self, key: &[u8], found: KeyRecord) -> Result<Bytes, StateError> {
+        let KeyRecord { value, content_type, create_revision, modify_revision, version, lease } = found;
+        let head = RowHeader { create: create_revision, modify: modify_revision, version, lease, address: None };
+        let row = rows::encode_key_row(head, content_type.as_deref(), &value);
+        let engine = self.generation.engine()?;
+        if !engine.value_log().should_store_row_of_len(row.len()) {
+            return Ok(row);
+        }
+        let summary = rows::row_without_value(&row).ok_or_else(|| self.generation.corrupt_row_error(key))?;
+        let (stub, end) = engine.value_log().append(&row, &summary).map_err(|error| engine.convert_error(error))?;
+        self.batch.insert(values::END.to_vec(), Some(end.to_le_bytes().to_vec().into()));
+        engine.sync_values_in_background();
+        Ok(stub)
+    }
+
+    /// Writes the final row or stub of a key. Does nothing if `stored` is empty, which means that the key is deleted.
+    fn write_key(&mut self, key: &[u8], stored: &[u8]) -> Result<(), StateError> {
+        let Some((head, _)) = rows::parse_key_row_header(stored) else { return Ok(()) };
+        self.write_lease_index()?;
+        if let Some(id) = head.lease {
+            self.leases.push(&rows::lease_row_name(id), &[&[KEY_TAG], key])?;
+        }
+        self.tables.write(&rows::row_name(KEY, key), stored)
+    }
+
+    fn write_lease_index(&mut self) -> Result<(), StateError> {
+        if let Some(index) = self.lease_index.take() {
+            self.tables.write_all(index)?;
+        }
+        Ok(())
+    }
+
+    fn finish(mut self) -> Result<(), StateError> {
+        self.write_lease_index()?;
+        if let Some(changes) = self.changes.take() {
+            let mut changes = changes.into_sorted()?;
+            while let Some((key, stored)) = changes.next_row()? {
+                // Only the last change of a key counts.
+                if changes.peek_name() != Some(&key[..]) {
+                    self.write_key(&key, &stored)?;
+                }
+            }
+        }
+
+        let Self { generation, mut tables, leases, mut leased_keys, .. } = self;
+        let mut leases = leases.into_sorted()?;
+        while let Some((name, tagged)) = leases.next_row()? {
+            // A key may name a lease that the backup lacks. It then never expires.
+            let [LEASE_TAG, encoded @ ..] = &tagged[..] else { continue };
+            let parsed = rows::parse_lease_row_name(&name).zip(postcard::from_bytes::<Lease>(encoded).ok());
+            let (id, mut lease) = parsed.ok_or_else(|| generation.corrupt_row_error(&name))?;
+            while leases.peek_name() == Some(&name[..])
+                && let Some((_, tagged)) = leases.next_row()?
+            {
+                let [KEY_TAG, key @ ..] = &tagged[..] else { return Err(StateError::UnorderedBackup) };
+                for key in lease.keys.attach(key) {
+                    leased_keys.push(&rows::leased_row_name(id, &key), &[])?;
+                }
+            }
+            tables.write(&name, &encode_row_value(&lease)?)?;
+        }
+        tables.write_all(leased_keys)
+    }
+}
+
+/// Writes rows into tables, and refuses those that are out of order, because `lsm-tree` would panic.
+struct TableWriter<'a> {
+    write: &'a mut WriteRow<'a>,
+    last_name: Vec<u8>,
+}
+
+impl TableWriter<'_> {
+    fn write(&mut self, name: &[u8], value: &[u8]) -> Result<(), StateError> {
+        if *name <= *self.last_name {
+            return Err(StateError::UnorderedBackup);
+        }
+        name.clone_into(&mut self.last_name);
+        (self.write)(name, value)
+    }
+
+    fn write_all(&mut self, rows: RowSorter) -> Result<(), StateError> {
+        let mut rows = rows.into_sorted()?;
+        while let Some((name, value)) = rows.next_row()? {
+            self.write(&name, &value)?;
+        }
+        Ok(())
+    }
+}
