@@ -75,6 +75,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 pub use transport::compaction::Compaction;
+use transport::first_snapshot::FirstSnapshots;
 use transport::snapshot_space::SnapshotSpace;
 use transport::{compaction, network, snapshot_stream};
 use types::{Node, NodeId};
@@ -166,7 +167,21 @@ impl Replication {
         let min_log_index = compaction::MinLogIndex::default();
         let round_trips = RoundTrips::default();
         let run_id = world::random();
+        let log_store = log_store::LogStore::new(storage.log().clone(), storage.state().clone());
+        let waits_for_space = Arc::new(AtomicBool::new(false));
+        let disk = state_machine::DiskSpaceWaiter { log: storage.log().clone(), waits: waits_for_space.clone() };
+        let machine = state_machine::StateMachine::new(storage.state().clone(), log_store.clone(), disk);
+        let first_snapshots = Arc::new(FirstSnapshots {
+            storage: storage.clone(),
+            machine: machine.clone(),
+            log: log_store.clone(),
+            peers: peers.clone(),
+            transfers: snapshots.clone(),
+            min_log_index: min_log_index.clone(),
+            compaction: options.compaction,
+        });
         let network = network::Network {
+            first_snapshots,
             run_id,
             round_trips: round_trips.clone(),
             peers: peers.clone(),
@@ -176,10 +191,6 @@ impl Replication {
             refusals,
             election_timeout: options.timeouts.election,
         };
-        let log_store = log_store::LogStore::new(storage.log().clone(), storage.state().clone());
-        let waits_for_space = Arc::new(AtomicBool::new(false));
-        let disk = state_machine::DiskSpaceWaiter { log: storage.log().clone(), waits: waits_for_space.clone() };
-        let machine = state_machine::StateMachine::new(storage.state().clone(), log_store.clone(), disk);
         let config = Arc::new(options::build_openraft_config(&options)?);
         let raft = Raft::new(NodeId(options.id), config, network, log_store.clone(), machine).await;
         let raft = raft.map_err(RaftError::fatal)?;

@@ -246,3 +246,26 @@ async fn nodes_move_lose_disks_and_roll_back_under_load() {
     assert_eq!(load.not_acked().count(), 0, "{}", load.counts());
     load.check(&cluster.same_everywhere("load/").await);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_node_gets_a_long_log_as_a_snapshot_with_the_history() {
+    let mut cluster = Plan::new(1).args(&["--snapshot-every", "1MiB"]).start().await;
+    let http = cluster.http.clone();
+    let old = http.put(cluster.nodes[0].url("/kv/key"), "old").ok().await.revision();
+    for (bytes, snapshots) in [(1, 0), (100_000, 1)] {
+        let value = "v".repeat(bytes);
+        http.put(cluster.nodes[0].url("/kv/key"), value.clone()).ok().await;
+        let new = cluster.add(&["--replica"]);
+        cluster.nodes[new].start().await;
+        cluster.ready_all().await;
+
+        let new = &cluster.nodes[new];
+        assert_eq!(http.get(new.url("/kv/key")).ok().await.text(), value);
+        assert_eq!(http.get(new.url("/kv/key")).query("revision", old).ok().await.text(), "old");
+        // The log continues after the snapshot.
+        http.put(new.url("/kv/later"), "1").ok().await;
+        assert_eq!(new.process.whole_log().matches("receiving a snapshot").count(), snapshots);
+    }
+    let purged = cluster.nodes[0].metric::<u64>(&http, "muster_raft_purged_index").await;
+    assert_eq!(purged, Some(0), "the leader keeps its log for the others");
+}

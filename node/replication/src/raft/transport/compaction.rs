@@ -49,6 +49,16 @@ impl Compaction {
         Self { every, keep: keep.unwrap_or(64 << 20), waits_for_nodes: keep.is_none() }
     }
 
+    /// Returns whether a node with an empty log should get a snapshot instead of the `log_bytes` of the whole log.
+    pub(super) fn prefers_snapshot(self, log_bytes: u64, unarchived_bytes: u64) -> bool {
+        // By default this is 4 MiB. Less is replayed about as fast as a snapshot is installed.
+        let is_long = log_bytes > self.every / 16;
+        // The archiver saves its cursor twice as often, unless it is stuck. If the new node became the leader, it
+        // would then need the entries to continue the archive without a gap.
+        let is_archive_behind = unarchived_bytes > self.every / 4;
+        is_long && !is_archive_behind
+    }
+
     /// Lowers the sizes on a small disk, so that the log uses at most half of the space that is available to it.
     fn scaled_down_to_fit_disk(self, log: u64, disk: &DiskState) -> Self {
         let most = log.saturating_add(disk.free_bytes).saturating_sub(disk.needed_bytes) / 2;
@@ -232,6 +242,12 @@ mod tests {
         assert_eq!(length(16, 10, 90), 0, "the log keeps nothing that it can purge");
         let kept = DEFAULT.scaled_down_to_fit_disk(112 * MIB, &disk(75, 90)).keep;
         assert_eq!(kept / MIB, 24, "half of that stays");
+    }
+
+    #[test]
+    fn a_new_node_gets_a_long_log_only_if_the_archive_needs_it() {
+        let prefers_snapshot = |(log, unarchived)| DEFAULT.prefers_snapshot(log * MIB, unarchived * MIB);
+        assert_eq!([(3, 0), (5, 0), (100, 8), (100, 17)].map(prefers_snapshot), [false, true, true, false]);
     }
 
     #[test]

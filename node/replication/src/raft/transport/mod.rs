@@ -6,10 +6,12 @@
 //! ```
 //!
 //! `compaction` purges the log, and thereby decides whether a follower catches up from entries or from a snapshot.
+//! `first_snapshot` decides that for a follower with an empty log.
 
 mod absences;
 mod commit_delay;
 pub(super) mod compaction;
+pub(super) mod first_snapshot;
 pub(super) mod intake;
 pub(super) mod network;
 pub(super) mod replication_stream;

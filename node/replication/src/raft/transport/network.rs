@@ -1,5 +1,6 @@
 //! Implements openraft's network traits on top of peer connections.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -15,6 +16,7 @@ use openraft::raft::{
 use tokio::time::Instant;
 
 use super::compaction::MinLogIndex;
+use super::first_snapshot::FirstSnapshots;
 use super::replication_stream::{ReplicationStream, StreamPurpose};
 use super::snapshot_stream::{self, SnapshotTransfers};
 use crate::peers::rpc::RpcError;
@@ -39,6 +41,7 @@ pub(crate) struct Network {
     pub(in crate::raft) calls: RaftRpcClient,
     pub(in crate::raft) snapshots: SnapshotTransfers,
     pub(in crate::raft) min_log_index: MinLogIndex,
+    pub(in crate::raft) first_snapshots: Arc<FirstSnapshots>,
     pub(in crate::raft) refusals: VoteRefusals,
     pub(in crate::raft) election_timeout: Duration,
     pub(in crate::raft) round_trips: RoundTrips,
@@ -55,7 +58,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: NodeId, _node: &Node) -> Connection {
-        self.new_connection(target, StreamPurpose::Entries(self.min_log_index.clone()))
+        self.new_connection(target, StreamPurpose::Entries(self.min_log_index.clone(), self.first_snapshots.clone()))
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, _node: &Node) -> Connection {
@@ -181,7 +184,9 @@ impl NetSnapshot<TypeConfig> for Connection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let Network { peers, snapshots, .. } = &self.network;
-        let response = snapshot_stream::send_snapshot(peers, self.target, vote, snapshot, cancel, snapshots).await?;
+        let last = snapshot.meta.last_log_id.map_or(0, |last| last.index);
+        let response =
+            snapshot_stream::send_snapshot(peers, self.target, vote, snapshot, last, cancel, snapshots).await?;
         Ok(SnapshotResponse::new(vote_to_adopt(vote, response.vote)))
     }
 }

@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::commit_delay::CommitDelay;
 use super::compaction::MinLogIndex;
+use super::first_snapshot::FirstSnapshots;
 use super::intake::{AppendHandler, LeaderGuard};
 use super::network::to_unreachable_error;
 use crate::peers::frame::{self, FrameReader};
@@ -60,11 +62,10 @@ pub(crate) struct ReplicationStream {
 }
 
 /// Whether a stream carries log entries or heartbeats.
-#[derive(Debug)]
 pub(crate) enum StreamPurpose {
     /// Replicates log entries. Sending fails if the follower's log ends before the given index, so that it gets a
     /// snapshot instead.
-    Entries(MinLogIndex),
+    Entries(MinLogIndex, Arc<FirstSnapshots>),
     /// Sends heartbeats, which are append requests without entries.
     Heartbeats,
 }
@@ -108,6 +109,8 @@ struct Session<'s, S, R = PeerReader, W = PeerWriter> {
     sent: u32,
     /// When the latest response or keepalive arrived.
     last_contact: Instant,
+    /// The vote of a request that the follower has refused because its log is empty.
+    refused_by_empty_log: Option<Vote>,
 }
 
 type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
@@ -144,12 +147,23 @@ impl ReplicationStream {
         self.session = self.session.wrapping_add(1);
         let session =
             Session { first, ..Session::new(&mut self.connection, self.session, self.run_id, &self.purpose, input) };
-        Ok(Box::pin(stream::unfold(Some(session), |session| async move {
+        let target = self.target;
+        Ok(Box::pin(stream::unfold(Some(session), move |session| async move {
             let mut session = session?;
             match session.next_response().await {
                 Ok(None) => None,
                 Ok(Some(Ok(matched))) => Some((Ok(Ok(matched)), Some(session))),
-                Ok(Some(Err(refused))) => Some((Ok(Err(refused)), None)),
+                Ok(Some(Err(refused))) => {
+                    // The box keeps the future of each request small.
+                    if let StreamPurpose::Entries(_, first_snapshots) = session.purpose
+                        && let Some(vote) = session.refused_by_empty_log
+                        && Box::pin(first_snapshots.try_send(target, vote)).await
+                    {
+                        let outdated = io::Error::other("the follower has installed a snapshot since it responded");
+                        return Some((Err(RPCError::Network(NetworkError::new(&outdated))), None));
+                    }
+                    Some((Ok(Err(refused)), None))
+                }
                 Err(error) => {
                     *session.connection = None;
                     Some((Err(RPCError::Network(NetworkError::new(&error))), None))
@@ -185,6 +199,7 @@ where
             pending,
             sent: 0,
             last_contact: Instant::now(),
+            refused_by_empty_log: None,
         }
     }
 
@@ -252,7 +267,7 @@ where
         // Fail the request if the follower needs entries that compaction wants to purge. openraft does not purge
         // entries while they are being sent. After this error, it can purge them and send the follower a snapshot
         // instead. A request without entries fails too, because that is all that a corrupt log yields.
-        if let StreamPurpose::Entries(min_log_index) = self.purpose
+        if let StreamPurpose::Entries(min_log_index, _) = self.purpose
             && has.map_or(0, |has| has.index) < min_log_index.load(Ordering::Relaxed)
         {
             return Err(io::Error::other("the peer is too slow: the entries that it needs are no longer retained"));
@@ -287,6 +302,9 @@ where
             self.input = None;
             self.commit_delay.take_delayed();
             self.pending.clear();
+        }
+        if response == AppendResponse::Conflict(None) {
+            self.refused_by_empty_log = Some(asked.vote);
         }
         if let AppendResponse::HigherVote(vote) = &mut response {
             *vote = vote_to_adopt(asked.vote, *vote);

@@ -65,7 +65,7 @@ pub(crate) type SnapshotTransfers = Arc<Mutex<BTreeMap<NodeId, SnapshotProgress>
 pub(crate) struct SnapshotProgress {
     /// The percentage of the snapshot that was sent, or `None` once it is installed.
     pub(crate) percent: Option<u8>,
-    /// The index of the last log entry that the snapshot covers. The receiver needs all later entries.
+    /// The log is kept after this index, which is normally the last entry that the snapshot covers.
     pub(crate) last: u64,
     /// An estimate of the snapshot's size in bytes: the compressed size of the state when the transfer started, or the
     /// bytes sent so far if that is more. The state's current size on disk would be an overestimate, because data that
@@ -73,16 +73,16 @@ pub(crate) struct SnapshotProgress {
     pub(crate) bytes: u64,
 }
 
-/// Sends a snapshot and waits until it is installed.
+/// Sends a snapshot and waits until it is installed. Meanwhile, compaction keeps the entries after the index `last`.
 pub(crate) async fn send_snapshot(
     peers: &Peers,
     target: NodeId,
     vote: Vote,
     snapshot: Snapshot,
+    last: u64,
     cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
     progress: &SnapshotTransfers,
 ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-    let last = snapshot.meta.last_log_id.map_or(0, |last| last.index);
     let mut reporter = ProgressGuard { progress, target, installed: false };
     let report = |percent, bytes| reporter.set_progress(SnapshotProgress { percent: Some(percent), last, bytes });
     let sending = async {
