@@ -43,6 +43,8 @@ scenarios! {
     settings_are_read_as_people_save_them,
     render_shares_a_directory,
     render_refuses_a_link,
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs the `cp` of Linux")]
+    render_writes_only_what_changed,
     #[ignore = "needs Linux and root"]
     render_distrusts_other_users,
     #[ignore = "waits for several checks"]

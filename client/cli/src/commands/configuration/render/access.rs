@@ -58,6 +58,14 @@ impl Access {
             && self.owner.is_none_or(|owner| owner == file.uid())
             && self.group.is_none_or(|group| group == file.gid())
     }
+
+    /// Returns whether `file` is like a new file in `directory`, which this process has just created. Unlike
+    /// [`Self::matches`], this notices the owner and the group of an earlier `--owner` or `--group`.
+    pub(super) fn matches_new_file(self, file: &Metadata, directory: &Metadata) -> bool {
+        file.mode() & 0o7777 == self.mode
+            && file.uid() == self.owner.unwrap_or(directory.uid())
+            && file.gid() == directory.gid()
+    }
 }
 
 fn parse_mode(text: &str) -> Result<u32, &'static str> {

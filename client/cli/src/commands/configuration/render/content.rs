@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use super::directory::Files;
+use super::version::Files;
 use crate::commands::configuration::{PrefixContents, check_file_name};
 use crate::failure::{Failure, Status};
 

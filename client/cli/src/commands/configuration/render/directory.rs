@@ -17,21 +17,21 @@
 //! - `conf` may belong to a hostile user. Files are written only below `..muster`, which no other user can change.
 //! - `render` writes and deletes only through the directory that it has opened, and follows no link inside it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::hash::Hash;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use rustix::fs::{AtFlags, FileType, OFlags, Timespec, Timestamps, UTIME_NOW, renameat, symlinkat, utimensat};
 use rustix::process::geteuid;
 
 use super::access::Access;
-use super::handle::Handle;
+use super::handle::{CREATE_NEW, Handle};
+use super::version::{self, Files};
 
 const DATA: &str = "..data";
 const STATE: &str = "..muster";
@@ -39,10 +39,6 @@ const STAGED: &str = "next";
 const RELOADED: &str = "reloaded";
 /// The mode of the directories that outlast a change of `--mode`. Each version has its own permissions.
 const PUBLIC: u32 = 0o755;
-const CREATE_NEW: OFlags = OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::EXCL);
-
-/// The contents of files, by relative paths without `..`.
-pub(super) type Files = BTreeMap<PathBuf, Bytes>;
 
 /// A published directory, which this process has locked.
 pub(super) struct Directory {
@@ -114,34 +110,19 @@ impl Directory {
     /// Returns whether exactly these files were published, and are still intact.
     pub(super) fn has_published(&self, files: &Files) -> bool {
         let Some(version) = self.current_version() else { return false };
-        let is_intact = |path: &Path, content: &Bytes| -> io::Result<bool> {
-            let (parent, name) = open_parent(&self.root, &Path::new(&version).join(path))?;
-            let file = parent.open_file(name, OFlags::RDONLY)?;
-            let mut found = Vec::new();
-            (&file).take(content.len() as u64 + 1).read_to_end(&mut found)?;
-            Ok(found == *content && self.access.matches(&file.metadata()?))
-        };
         version.as_bytes().ends_with(self.fingerprint(files).as_bytes())
             && top_level_names(files).iter().all(|name| is_own_link(&self.root, name))
-            && files.iter().all(|(path, content)| is_intact(path, content).unwrap_or(false))
+            && self.root.open_own(version).is_ok_and(|version| version::is_intact(&version, files, self.access))
     }
 
     /// Writes a version without publishing it, and returns its path.
     pub(super) fn stage(&self, files: &Files) -> io::Result<PathBuf> {
         self.check_names(files)?;
         self.state.remove_tree(STAGED.as_ref())?;
-        let write = |path: &Path, content: Option<&Bytes>| {
-            self.write_staged(path, content)
-                .map_err(|error| io::Error::other(format!("failed to write {:?}: {error}", Path::new(".").join(path))))
-        };
-        // Parents sort before their children.
-        let directories: BTreeSet<_> =
-            files.keys().flat_map(|path| path.ancestors().skip(1)).chain([Path::new("")]).collect();
-        directories.iter().try_for_each(|path| write(path, None))?;
-        files.iter().try_for_each(|(path, content)| write(path, Some(content)))?;
-        for path in directories {
-            self.state.open_own(Path::new(STAGED).join(path))?.0.sync_all()?;
-        }
+        let staged = version::create_directory(&self.state, STAGED.as_ref(), self.access)
+            .map_err(|error| io::Error::other(format!("failed to write \"./\": {error}")))?;
+        let published = self.current_version().and_then(|version| self.root.open_own(version).ok());
+        version::write(&staged, published.as_ref(), files, self.access)?;
         Ok(self.path.join(STATE).join(STAGED))
     }
 
@@ -238,20 +219,6 @@ impl Directory {
         format!("{:08x}", hasher.finalize())
     }
 
-    /// Creates a file in the staged version, or a directory if there is no content.
-    fn write_staged(&self, path: &Path, content: Option<&Bytes>) -> io::Result<()> {
-        let (parent, name) = open_parent(&self.state, &Path::new(STAGED).join(path))?;
-        let Some(content) = content else {
-            let mode = self.access.directory_mode();
-            parent.create_directory(&name, mode)?;
-            return self.access.apply_to_directory(&parent.open_own(name)?.0, mode);
-        };
-        let mut file = parent.open_file(name, CREATE_NEW)?;
-        file.write_all(content)?;
-        self.access.apply(&file)?;
-        file.sync_all()
-    }
-
     /// Creates or replaces a link atomically. Targets are relative, because a container mounts the directory elsewhere.
     fn set_link(&self, name: &OsStr, target: &Path) -> io::Result<()> {
         self.state.unlink("link")?;
@@ -270,12 +237,6 @@ fn check_no_foreign_files(root: &Handle, published: &[OsString]) -> io::Result<(
         }
     }
     Ok(())
-}
-
-/// Returns the directory that contains `path`, and the last name of `path`.
-fn open_parent(base: &Handle, path: &Path) -> io::Result<(Handle, OsString)> {
-    let (parent, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
-    Ok((base.open_own(parent)?, name.to_owned()))
 }
 
 fn top_level_names(files: &Files) -> BTreeSet<&OsStr> {

@@ -23,6 +23,8 @@ const LOOKUP: OFlags = OFlags::DIRECTORY.union(OFlags::PATH);
 #[cfg(not(target_os = "linux"))]
 const LOOKUP: OFlags = OFlags::DIRECTORY;
 
+pub(super) const CREATE_NEW: OFlags = OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::EXCL);
+
 /// An open directory.
 pub(super) struct Handle(pub(super) File);
 
@@ -113,8 +115,9 @@ impl Handle {
 
     /// Like [`Self::unlink`], but also deletes a directory of this user with its contents.
     pub(super) fn remove_tree(&self, name: &OsStr) -> io::Result<()> {
-        if self.file_type(name) != Some(FileType::Directory) {
-            return self.unlink(name);
+        let unlinked = self.unlink(name);
+        if unlinked.is_ok() || self.file_type(name) != Some(FileType::Directory) {
+            return unlinked;
         }
         // An empty directory may have any owner. `nginx -t` creates such directories for its workers.
         if fs::unlinkat(&self.0, name, AtFlags::REMOVEDIR).is_ok() {

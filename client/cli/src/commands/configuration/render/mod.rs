@@ -12,6 +12,7 @@ mod directory;
 mod follower;
 mod handle;
 mod template;
+mod version;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -27,9 +28,10 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use self::access::Access;
-use self::directory::{Directory, Files};
+use self::directory::Directory;
 use self::follower::Follower;
 use self::template::Templates;
+use self::version::Files;
 use super::{PrefixContents, directory_prefix_parser};
 use crate::child::{self, Grace, KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
 use crate::connect::ConnectOptions;

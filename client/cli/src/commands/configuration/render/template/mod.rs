@@ -15,7 +15,7 @@ use minijinja::{AutoEscape, Environment, Error, ErrorKind, Output, State, Undefi
 use muster_client::api::settings::Switch;
 use muster_common::text;
 
-use super::directory::Files;
+use super::version::Files;
 use crate::commands::configuration::{PrefixContents, value_as_text};
 use crate::failure::{Failure, Status};
 use crate::output;
