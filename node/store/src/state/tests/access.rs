@@ -7,6 +7,13 @@ use crate::model::auth::roles::Permission;
 use crate::model::auth::users::{Secrets, UserChange};
 use crate::model::{Author, LeaseId, Lifetime};
 
+/// The cache of [`StorageOptions::small`] has no room for renewals.
+fn open_with_default_cache(dir: &TempDir) -> State {
+    let state = State::open(dir.path(), &StorageOptions::default()).unwrap();
+    state.apply(&[entry(0, 0, Vec::new())]).unwrap();
+    state
+}
+
 fn allow_ann(prefix: &'static str) -> UserChange {
     let keys = Keys::Prefix(prefix.into());
     UserChange::Allow("team".into(), Permission { access: Access::Write, space: KeyspaceKind::Kv, keys })
@@ -36,7 +43,7 @@ pub(super) fn add_ann_with_lease(state: &State, index: u64) -> (LeaseId, Author)
 #[test]
 fn an_allowed_renewal_is_cached_until_the_lease_gets_a_key_or_the_users_change() {
     let dir = tempfile::tempdir().unwrap();
-    let state = open_started(&dir);
+    let state = open_with_default_cache(&dir);
     let (lease, ann) = add_ann_with_lease(&state, 1);
     // Whether the renewal is cached before the check, allowed, and cached afterwards.
     let check = |author: &Author| {
@@ -64,9 +71,10 @@ fn an_allowed_renewal_is_cached_until_the_lease_gets_a_key_or_the_users_change()
 #[test]
 fn a_snapshot_empties_the_cache_of_allowed_renewals() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let [leader, follower] = dirs.each_ref().map(open_started);
+    let [leader, follower] = dirs.each_ref().map(open_with_default_cache);
     let [(lease, ann), _] = [&leader, &follower].map(|state| add_ann_with_lease(state, 1));
     assert_eq!(follower.allows_renewal(lease, &ann), Ok(true));
+    assert!(follower.allows_renewal_if_cached(lease, &ann));
     apply(&leader, 2, 0, attach("b/1", lease));
 
     let view = leader.snapshot_view().unwrap();
