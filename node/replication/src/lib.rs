@@ -20,6 +20,7 @@
 //! - [`timeouts`]: the timeouts that depend on each other.
 //! - [`clock`]: the cluster's wall-clock time, which tolerates a wrong clock on one node.
 //! - [`uptime`]: a clock that also runs while the machine is suspended.
+//! - [`appended`]: reads the fields that the previous release does not write.
 //!
 //! Below them is the crate `muster-store`, with the data model and all data on disk.
 #![cfg_attr(
@@ -27,6 +28,7 @@
     allow(clippy::unwrap_used, clippy::expect_used, reason = "clippy does not take the fuzz targets for tests")
 )]
 
+pub mod appended;
 pub mod clock;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;

@@ -21,7 +21,6 @@
 //! - [`archive`]: the format of the continuous backup, and its replay.
 //! - [`members`]: registries and gossip.
 //! - [`flags`]: command-line flags and configuration.
-//! - `appended`: reads the fields that the previous release does not write.
 //! - `signals`: SIGTERM and SIGINT.
 //!
 //! Below them are the crates `muster-replication` and `muster-store`.
@@ -31,7 +30,6 @@
 )]
 
 pub mod admin;
-mod appended;
 pub mod archive;
 pub mod flags;
 #[cfg(any(test, feature = "fuzzing"))]

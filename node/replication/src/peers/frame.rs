@@ -364,13 +364,8 @@ mod tests {
     /// `CONTRIBUTING.md` refers to this recipe.
     #[tokio::test]
     async fn an_appended_field_may_be_missing() {
-        fn or_default<'de, D: serde::Deserializer<'de>, T: serde::Deserialize<'de> + Default>(
-            deserializer: D,
-        ) -> Result<T, D::Error> {
-            Ok(T::deserialize(deserializer).unwrap_or_default())
-        }
         #[derive(Debug, PartialEq, serde::Deserialize)]
-        struct Next(String, #[serde(deserialize_with = "or_default")] u64);
+        struct Next(String, #[serde(deserialize_with = "crate::appended::or_default")] u64);
 
         let mut wire = BytesMut::new();
         encode_frame(&mut wire, 1, &"old").unwrap();

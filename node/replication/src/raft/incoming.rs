@@ -12,7 +12,7 @@ use super::election::tally::VoteRound;
 use super::transport::intake::AppendHandler;
 use super::transport::{replication_stream, snapshot_stream};
 use super::wire::{
-    APPEND_STREAM, AdminRefusal, CALL_STREAM, Call, ControlCall, ControlResponse, LeaderRefusal, Response,
+    APPEND_STREAM, AdminRefusal, CALL_STREAM, Call, ControlCall, ControlResponse, LeaderRefusal, LeaseCall, Response,
     SNAPSHOT_STREAM,
 };
 use crate::peers::greeting::{ClusterInfo, Hello, Welcome};
@@ -95,7 +95,16 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
             let commit = this.log_store.last_applied_entry_and_vote(this.view.run_id);
             Response::Write(outcomes, commit, this.proposer.has_light_client())
         }
-        Call::Lease(call) => Response::Lease(this.leases.handle_lease_call(ClientId::Node(from.as_u128()), call).await),
+        Call::Lease(LeaseCall { id, renew: true }, _) => {
+            Response::Lease(this.leases.renew_as_leader(ClientId::Node(from.as_u128()), id).await, Vec::new())
+        }
+        Call::Lease(LeaseCall { id, renew: false }, mut ids) => {
+            ids.insert(0, id);
+            match this.leases.read_times_as_leader(&ids).await {
+                Ok(mut times) => Response::Lease(Ok(times.remove(0)), times),
+                Err(refusal) => Response::Lease(Err(refusal), Vec::new()),
+            }
+        }
         // The box keeps the future of each read and write small.
         Call::Control(Tagged(call)) => Response::Control(Tagged(Box::pin(handle_control_call(this, from, call)).await)),
     }

@@ -87,7 +87,7 @@ use view::round_trips::RoundTrips;
 pub use view::{Ancestry, ClusterView, Disqualification, Eligibility, RaftRole};
 pub use vote_guard::{MemberHints, RegistryListing, VoteGuard};
 use wire::RaftRpcClient;
-pub use wire::{AdminRefusal, CALL_STREAM, LeaderRefusal, LeaseCall, LeaseTime};
+pub use wire::{AdminRefusal, CALL_STREAM, LeaderRefusal, LeaseTime};
 
 use crate::member_list::MemberList;
 use crate::peers::Peers;

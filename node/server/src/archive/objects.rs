@@ -70,7 +70,7 @@ pub(crate) struct ManifestDetails {
     /// The node that has taken each snapshot.
     pub(crate) snapshot_authors: BTreeMap<UploadId, Uuid>,
     pub(crate) divergences: Vec<Divergence>,
-    #[serde(deserialize_with = "crate::appended::or_default")]
+    #[serde(deserialize_with = "muster_replication::appended::or_default")]
     pub(crate) ring: RingDetails,
 }
 

@@ -6,7 +6,6 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
 use muster_api::Key;
 use muster_api::kv::MAX_PAGE;
 use muster_api::lease::{HeldLock, LOCKS, LeaseInfo, LeasePage, LockPage, lock_of};
@@ -14,7 +13,7 @@ use muster_api::quantity::Span;
 use muster_api::usage::{DataSize, KeyGroup, MAX_ROWS, Usage};
 use muster_store::model::kv::keys::KeySet;
 use muster_store::model::tally::{Amount, Tally, directory_prefix_lengths};
-use muster_store::model::{Freshness, Keys, LeaseId, ReadError, Rejection};
+use muster_store::model::{Freshness, Keys, LeaseId, ReadError};
 use muster_store::state::{KeyRow, Reader};
 use tokio::time::{Instant, sleep};
 
@@ -23,9 +22,6 @@ use super::ring::{Ring, RingError};
 
 /// The number of keys that a lease listing shows for each lease.
 const SHOWN_KEYS: usize = 3;
-
-/// The maximum number of concurrent lease lookups on the leader.
-const MAX_CONCURRENT_LEASE_LOOKUPS: usize = 64;
 
 /// Group names are truncated to this many bytes after the prefix.
 const MAX_GROUP_NAME: usize = 1_024;
@@ -245,9 +241,16 @@ pub async fn list_leases(
     let more = page.len() > limit;
     page.truncate(limit);
     let next = if more { page.last().map(|(id, _)| *id) } else { None };
-    let described = stream::iter(page).map(|(id, keys)| fetch_lease_info(keyspace, id, keys, timeout));
-    let leases: Vec<Option<LeaseInfo>> = described.buffered(MAX_CONCURRENT_LEASE_LOOKUPS).try_collect().await?;
-    Ok(LeasePage { leases: leases.into_iter().flatten().collect(), next })
+    let times = keyspace.fetch_lease_times(page.iter().map(|(id, _)| *id).collect(), Instant::now() + timeout).await?;
+    let describe = |(id, mut keys): (LeaseId, Vec<Key>)| {
+        // The lease may have ended in the meantime.
+        let time = times.get(&id)?;
+        let more = keys.len() > SHOWN_KEYS;
+        keys.truncate(SHOWN_KEYS);
+        let next = if more { keys.last().cloned() } else { None };
+        Some(LeaseInfo { id, ttl: Span(time.ttl), remaining_ms: time.remaining.as_millis() as u64, keys, next })
+    };
+    Ok(LeasePage { leases: page.into_iter().filter_map(describe).collect(), next })
 }
 
 /// Returns a lease with its first keys, or `None` if the caller is not allowed to see it.
@@ -272,23 +275,6 @@ fn read_lease_if_visible(
         }
     }
     Ok(Some((id, first.into_iter().map(Key::from).collect())))
-}
-
-/// Looks up a lease's remaining time. Returns `None` if the lease has ended in the meantime.
-async fn fetch_lease_info(
-    keyspace: &Keyspace,
-    id: LeaseId,
-    mut keys: Vec<Key>,
-    timeout: Duration,
-) -> Result<Option<LeaseInfo>, ReadError> {
-    let time = match keyspace.fetch_lease_time(id, timeout).await {
-        Err(ReadError::Rejected(Rejection::NoLease(_))) => return Ok(None),
-        time => time?,
-    };
-    let more = keys.len() > SHOWN_KEYS;
-    keys.truncate(SHOWN_KEYS);
-    let next = if more { keys.last().cloned() } else { None };
-    Ok(Some(LeaseInfo { id, ttl: Span(time.ttl), remaining_ms: time.remaining.as_millis() as u64, keys, next }))
 }
 
 #[cfg(test)]

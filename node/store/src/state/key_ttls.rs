@@ -34,14 +34,23 @@ impl State {
         deadlines.collect()
     }
 
-    /// Returns the times of the lease of a key with a TTL, unless its deadline is before `log_time_ms`. Blocks.
-    pub fn read_live_key_lease(&self, id: LeaseId, log_time_ms: u64) -> Result<Option<LiveLease>, StateError> {
+    /// Returns the times of each lease that belongs to a key with a TTL, unless its deadline is before `log_time_ms`.
+    /// Blocks.
+    pub fn read_live_key_leases(
+        &self,
+        ids: &[LeaseId],
+        log_time_ms: u64,
+    ) -> Result<Vec<Option<LiveLease>>, StateError> {
         let generation = self.current_generation();
-        let lease = read::read_lease(&generation, &generation.engine()?.snapshot(), id)?;
-        Ok(lease.filter(|lease| lease.is_key_ttl && lease.deadline_ms() >= log_time_ms).map(|lease| LiveLease {
-            ttl: Duration::from_millis(lease.ttl_ms),
-            remaining: Duration::from_millis(lease.ttl_ms.min(lease.deadline_ms() - log_time_ms)),
-            is_logged: true,
-        }))
+        let snapshot = generation.engine()?.snapshot();
+        let read = |id: &LeaseId| {
+            let lease = read::read_lease(&generation, &snapshot, *id)?;
+            Ok(lease.filter(|lease| lease.is_key_ttl && lease.deadline_ms() >= log_time_ms).map(|lease| LiveLease {
+                ttl: Duration::from_millis(lease.ttl_ms),
+                remaining: Duration::from_millis(lease.ttl_ms.min(lease.deadline_ms() - log_time_ms)),
+                is_logged: true,
+            }))
+        };
+        ids.iter().map(read).collect()
     }
 }

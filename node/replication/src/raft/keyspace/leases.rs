@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use muster_common::fair::ClientId;
 use muster_store::disk::reads::DiskReads;
-use muster_store::model::lessor::{CONTACT_INTERVAL, Lessor};
+use muster_store::model::lessor::{CONTACT_INTERVAL, Lessor, LiveLease};
 use muster_store::model::{ClusterOperation, LeaseId, Outcome, Position};
 use muster_store::state::{ApplyProgress, State};
 use tokio::sync::Notify;
@@ -55,59 +55,67 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Sends a request to the leader, which may be this node, without retrying. Returns `None` if the lease has ended.
-    pub async fn send_to_leader(&self, call: LeaseCall) -> Result<Option<LeaseTime>, LeaderRefusal> {
+    /// Renews a lease on the leader, which may be this node, without retrying. Returns `None` if the lease has ended.
+    pub async fn renew(&self, id: LeaseId) -> Result<Option<LeaseTime>, LeaderRefusal> {
         let leader = self.view.leadership.borrow().leader.ok_or(LeaderRefusal::NotLeader(None))?;
         if leader == self.view.me() {
-            return self.handle_lease_call(ClientId::current(), call).await;
+            return self.renew_as_leader(ClientId::current(), id).await;
         }
-        match send_call_to_leader(&self.view, &self.calls, leader, Call::Lease(call), ATTEMPT_TIMEOUT).await? {
-            Response::Lease(result) => result,
+        let call = Call::Lease(LeaseCall { id, renew: true }, Vec::new());
+        match send_call_to_leader(&self.view, &self.calls, leader, call, ATTEMPT_TIMEOUT).await? {
+            Response::Lease(result, _) => result,
             _ => Err(LeaderRefusal::NotLeader(None)),
         }
     }
 
-    /// Like [`Self::send_to_leader`], but fails unless this node is the leader.
-    pub(in crate::raft) async fn handle_lease_call(
+    /// Asks the leader, which may be this node, for the times of leases, in one call and without retrying. The time of a
+    /// lease that has ended is `None`. A leader of release 5.0 returns only the first time.
+    pub async fn fetch_times(&self, ids: &[LeaseId]) -> Result<Vec<Option<LeaseTime>>, LeaderRefusal> {
+        let [id, others @ ..] = ids else { return Ok(Vec::new()) };
+        let leader = self.view.leadership.borrow().leader.ok_or(LeaderRefusal::NotLeader(None))?;
+        if leader == self.view.me() {
+            return self.read_times_as_leader(ids).await;
+        }
+        let call = Call::Lease(LeaseCall { id: *id, renew: false }, others.to_vec());
+        match send_call_to_leader(&self.view, &self.calls, leader, call, ATTEMPT_TIMEOUT).await? {
+            Response::Lease(first, others) => Ok([first?].into_iter().chain(others).collect()),
+            _ => Err(LeaderRefusal::NotLeader(None)),
+        }
+    }
+
+    /// Like [`Self::renew`], but fails unless this node is the leader.
+    pub(in crate::raft) async fn renew_as_leader(
         &self,
         client: ClientId,
-        LeaseCall { id, renew }: LeaseCall,
+        id: LeaseId,
     ) -> Result<Option<LeaseTime>, LeaderRefusal> {
         self.log.record_disk_use();
         // A key has no timer. Register its renewal before any wait, so that the key does not expire meanwhile.
-        let mut key_renewal = if renew { self.register_key_renewal(id).ok().flatten() } else { None };
+        let mut key_renewal = self.register_key_renewal(id).ok().flatten();
         let index = self.reads.get_read_index_as_leader().await?;
-        if renew && let Some(ttl) = self.try_renew_before_applied(id, index) {
+        if let Some(ttl) = self.try_renew_before_applied(id, index) {
             return Ok(Some(LeaseTime { ttl, remaining: ttl }));
         }
         self.wait_until_applied(index).await?;
         // Only applying a revocation shows whether it was permitted. Wait just once, because otherwise a stream of
         // forbidden revocations could block the renewals.
         if let Some(end) = self.log.last_entry_ending_lease(id) {
-            if renew {
-                // If the revocation is denied, the lease must not have expired during the wait.
-                self.use_lessor(|lessor, now, _| lessor.renew(id, now))?;
-            }
+            // If the revocation is denied, the lease must not have expired during the wait.
+            self.use_lessor(|lessor, now, _| lessor.renew(id, now))?;
             self.wait_until_applied(end).await?;
         }
-        let decide = |lessor: &mut Lessor, now, _| {
-            if renew { lessor.renew(id, now) } else { lessor.find_live_lease(id, now) }
-        };
         let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-        let mut lease = self.use_lessor(decide)?;
+        let mut lease = self.use_lessor(|lessor, now, _| lessor.renew(id, now))?;
         if lease.is_none() && self.count_key_ttls() > 0 {
             // This node may not have applied the key, or an entry of its own term, when the call arrived.
-            if renew && key_renewal.is_none() {
+            if key_renewal.is_none() {
                 key_renewal = self.register_key_renewal(id)?;
             }
-            let now_ms = match &key_renewal {
-                Some(renewal) => renewal.arrived_ms,
-                None => self.expiry_time_ms(self.last_applied_as_leader()?.0.term),
-            };
-            let read = self.disk.run_promptly(deadline, move |state| Ok(state.read_live_key_lease(id, now_ms)?));
-            lease = read.await.map_err(|_| LeaderRefusal::Unknown)?;
+            if let Some(renewal) = &key_renewal {
+                lease = self.read_key_leases(vec![id], renewal.arrived_ms, deadline).await?.pop().flatten();
+            }
         }
-        if renew && lease.is_some_and(|lease| lease.is_logged) {
+        if lease.is_some_and(|lease| lease.is_logged) {
             let outcomes = self
                 .proposer
                 .propose_without_retry(client, vec![ClusterOperation::Renew(id).into()], true, deadline)
@@ -116,7 +124,42 @@ impl Leases {
                 return Ok(None);
             }
         }
-        Ok(lease.map(|lease| LeaseTime { ttl: lease.ttl, remaining: if renew { lease.ttl } else { lease.remaining } }))
+        Ok(lease.map(|lease| LeaseTime { ttl: lease.ttl, remaining: lease.ttl }))
+    }
+
+    /// Like [`Self::fetch_times`], but fails unless this node is the leader.
+    pub(in crate::raft) async fn read_times_as_leader(
+        &self,
+        ids: &[LeaseId],
+    ) -> Result<Vec<Option<LeaseTime>>, LeaderRefusal> {
+        self.log.record_disk_use();
+        self.wait_until_applied(self.reads.get_read_index_as_leader().await?).await?;
+        if let Some(end) = ids.iter().filter_map(|id| self.log.last_entry_ending_lease(*id)).max() {
+            self.wait_until_applied(end).await?;
+        }
+        let mut leases =
+            self.use_lessor(|lessor, now, _| Vec::from_iter(ids.iter().map(|id| lessor.find_live_lease(*id, now))))?;
+        // The lessor has only the granted leases. Any other may belong to a key with a TTL.
+        let others = Vec::from_iter(ids.iter().zip(&leases).filter(|(_, lease)| lease.is_none()).map(|(id, _)| *id));
+        if !others.is_empty() && self.count_key_ttls() > 0 {
+            let now_ms = self.expiry_time_ms(self.last_applied_as_leader()?.0.term);
+            let of_keys = self.read_key_leases(others, now_ms, Instant::now() + ATTEMPT_TIMEOUT).await?;
+            for (lease, of_key) in leases.iter_mut().filter(|lease| lease.is_none()).zip(of_keys) {
+                *lease = of_key;
+            }
+        }
+        let to_time = |lease: LiveLease| LeaseTime { ttl: lease.ttl, remaining: lease.remaining };
+        Ok(leases.into_iter().map(|lease| lease.map(to_time)).collect())
+    }
+
+    async fn read_key_leases(
+        &self,
+        ids: Vec<LeaseId>,
+        log_time_ms: u64,
+        deadline: Instant,
+    ) -> Result<Vec<Option<LiveLease>>, LeaderRefusal> {
+        let read = self.disk.run_promptly(deadline, move |state| Ok(state.read_live_key_leases(&ids, log_time_ms)?));
+        read.await.map_err(|_| LeaderRefusal::Unknown)
     }
 
     /// Registers a renewal of `id`, unless that cannot be the lease of a key.
@@ -261,7 +304,7 @@ mod tests {
         let grant =
             |id, seconds: u64| Operation::Grant { id: Some(id), ttl_ms: seconds * 1_000, owner: Owner::Unknown }.into();
         let renew = async |id| {
-            let time = leases.handle_lease_call(ClientId::Internal, LeaseCall { id, renew: true }).await;
+            let time = leases.renew_as_leader(ClientId::Internal, id).await;
             time.map(|time| time.map(|time| time.ttl.as_secs())).ok()
         };
         let mut writes = Vec::from([unrelated, revoked, expired, regranted].map(|id| grant(id, 100)));
@@ -298,6 +341,21 @@ mod tests {
         for (id, ttl) in affected.into_iter().zip([None, None, None, Some(200), Some(200)]) {
             assert_eq!(renew(id).await, Some(ttl), "{id}");
         }
+        node.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn one_call_returns_the_times_of_both_kinds_of_lease() {
+        let node = bootstrap([], Duration::from_secs(5)).await;
+        let [granted, unknown] = ["1", "2"].map(|id| id.parse().unwrap());
+        let put = |key, ttl_ms| Operation::from(Put { lifetime: Lifetime::Ttl(ttl_ms), ..Put::new(key, "") }).into();
+        let grant = Operation::Grant { id: Some(granted), ttl_ms: 200_000, owner: Owner::Unknown }.into();
+        let writes = vec![put("a", 100_000), grant, put("b", 300_000)];
+        node.proposer.propose(writes, Instant::now() + DEADLINE).await.unwrap();
+        let [a, b] = [b"a", b"b"].map(|key| node.leases.state.get(key).unwrap().0.unwrap().lease.unwrap());
+        let times = node.leases.fetch_times(&[b, granted, unknown, a]).await.unwrap();
+        let hundreds = times.iter().map(|time| time.map(|time| time.remaining.as_secs().div_ceil(100)));
+        assert_eq!(Vec::from_iter(hundreds), [Some(3), Some(2), None, Some(1)]);
         node.shutdown().await;
     }
 }

@@ -41,8 +41,9 @@ pub(crate) enum Call {
     ReadIndex(Option<FollowerState>),
     /// Forwards writes to the leader. Each write carries an id that makes retries safe.
     Write(Vec<Write>, WaitingClients),
-    /// Asks the leader to renew a lease, or to return the lease's remaining time.
-    Lease(LeaseCall),
+    /// Asks the leader to renew a lease, or to return the lease's remaining time. A request for the time can name
+    /// further leases, which release 5.0 ignores.
+    Lease(LeaseCall, #[serde(deserialize_with = "crate::appended::or_default")] Vec<LeaseId>),
     /// Any other request.
     Control(Tagged<ControlCall>),
 }
@@ -83,7 +84,7 @@ impl Request for Call {
 
     fn is_repeatable(&self) -> bool {
         match self {
-            Self::Ping | Self::ReadIndex(_) | Self::Lease(_) => true,
+            Self::Ping | Self::ReadIndex(_) | Self::Lease(..) => true,
             // Forwarded writes would be safe to repeat, but they are the usual reason why a peer is slow to respond, so
             // a repeat would add to its load.
             Self::Write(..) => false,
@@ -170,11 +171,11 @@ pub(crate) struct Commit {
 
 /// A request to the leader about a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeaseCall {
+pub(crate) struct LeaseCall {
     /// The lease.
-    pub id: LeaseId,
+    pub(crate) id: LeaseId,
     /// Whether to restart the lease's timer.
-    pub renew: bool,
+    pub(crate) renew: bool,
 }
 
 /// The TTL and the remaining time of a lease.
@@ -196,8 +197,12 @@ pub(crate) enum Response {
     /// The response to `Write`: one outcome for each write, in order, a committed entry at or after the writes, and whether
     /// the leader has a light client.
     Write(Result<Vec<Outcome>, LeaderRefusal>, Option<Commit>, bool),
-    /// The response to `Lease`. Contains `None` if the lease has expired or was revoked.
-    Lease(Result<Option<LeaseTime>, LeaderRefusal>),
+    /// The response to `Lease`. Contains `None` if the lease has expired or was revoked. The second field has the
+    /// same for each further lease.
+    Lease(
+        Result<Option<LeaseTime>, LeaderRefusal>,
+        #[serde(deserialize_with = "crate::appended::or_default")] Vec<Option<LeaseTime>>,
+    ),
     /// The response to `Control`.
     Control(Tagged<ControlResponse>),
 }

@@ -169,14 +169,17 @@ pub(crate) enum RingResponse {
         hints: u64,
         compared_ms: Option<u64>,
         /// How many records the node has ever stored as this member, or `None` if it does not know.
-        #[serde(deserialize_with = "crate::appended::or_default")]
+        #[serde(deserialize_with = "muster_replication::appended::or_default")]
         log_entries: Option<u64>,
     },
     /// The owner has the same copy as the caller.
     Same,
     /// The id of the ring and the number of the member, or `None` if the node has no complete ring files. The second
     /// field is the horizon of those files.
-    StoredMember(Option<(Uuid, NodeNumber)>, #[serde(deserialize_with = "crate::appended::or_default")] Horizon),
+    StoredMember(
+        Option<(Uuid, NodeNumber)>,
+        #[serde(deserialize_with = "muster_replication::appended::or_default")] Horizon,
+    ),
     Token(DedupToken),
 }
 

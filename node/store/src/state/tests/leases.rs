@@ -21,7 +21,7 @@ fn the_deadline_of_a_key_is_only_on_disk_and_follows_its_renewals() {
     drop(state);
     let state = open(&dir);
     assert_eq!((due(&state, 2_000), state.lock_lessor().count()), (vec![(1_500, b), (1_550, a)], 0));
-    let remaining = |now| state.read_live_key_lease(a, now).unwrap().map(|lease| lease.remaining.as_millis());
+    let remaining = |now| state.read_live_key_leases(&[a], now).unwrap()[0].map(|lease| lease.remaining.as_millis());
     assert_eq!([remaining(1_500), remaining(1_551)], [Some(50), None]);
 
     // The leader had not seen the renewal.
