@@ -3,9 +3,10 @@
 //! Colours appear only on a terminal, and not if `NO_COLOR` is set.
 //!
 //! Lines, cells and messages are escaped here, so that no text from a cluster or a file can control the terminal. Only
-//! [`print_bytes`] and [`print_json`] pass it on unchanged.
+//! [`print_bytes`] and the functions for JSON pass it on unchanged.
 
 use std::io::{self, IsTerminal, Write};
+use std::time::Duration;
 
 use muster_api::escape::escape_message;
 pub(crate) use muster_api::escape::{escape_control_chars, shell_quote};
@@ -17,6 +18,8 @@ use unicode_width::UnicodeWidthStr;
 
 /// Limits the padding of a column, so that one long key does not widen every row.
 const MAX_COLUMN_WIDTH: usize = 60;
+/// The buffer for long output. It is as large as that of a pipe.
+pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 
 /// The format of results.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -71,6 +74,21 @@ pub(crate) fn print_line(text: &str) -> io::Result<()> {
     print_unescaped(&escape_message(text))
 }
 
+/// Prints many lines with few system calls.
+pub(crate) fn print_lines(lines: impl IntoIterator<Item = String>) -> io::Result<()> {
+    print_unescaped_lines(lines.into_iter().map(|line| Ok(escape_message(&line))))
+}
+
+/// Like [`print_json`], for many values.
+pub(crate) fn print_json_lines(values: impl IntoIterator<Item = impl Serialize>) -> io::Result<()> {
+    print_unescaped_lines(values.into_iter().map(|value| Ok(serde_json::to_string(&value)?)))
+}
+
+fn print_unescaped_lines(mut lines: impl Iterator<Item = io::Result<String>>) -> io::Result<()> {
+    let mut out = io::BufWriter::with_capacity(BUFFER_BYTES, io::stdout().lock());
+    explain_stdout_error(lines.try_for_each(|line| writeln!(out, "{}", line?)).and_then(|()| out.flush()))
+}
+
 /// Prints a line that consists of parts with their own styles.
 pub(crate) fn print_styled(parts: &[(&str, TextStyle)]) -> io::Result<()> {
     let colour = supports_colour(&io::stdout());
@@ -120,9 +138,8 @@ pub(crate) fn print_table<const N: usize>(heading: [&str; N], rows: &[[Cell; N]]
     }
     let colour = supports_colour(&io::stdout());
     let heading = first.then(|| format_row(&heading.map(|text| Cell::new(text, TextStyle::Strong)), &widths, colour));
-    let mut lines = heading.into_iter().chain(rows.iter().map(|row| format_row(row, &widths, colour)));
-    let mut out = io::BufWriter::new(io::stdout().lock());
-    explain_stdout_error(lines.try_for_each(|line| writeln!(out, "{line}")).and_then(|()| out.flush()))
+    let lines = heading.into_iter().chain(rows.iter().map(|row| format_row(row, &widths, colour)));
+    print_unescaped_lines(lines.map(Ok))
 }
 
 /// Prints a page of a list in any format. JSON has one line for each item.
@@ -134,7 +151,7 @@ pub(crate) fn print_page<T: Serialize, const N: usize>(
     first: bool,
 ) -> io::Result<()> {
     match format {
-        Format::Json => items.iter().try_for_each(print_json),
+        Format::Json => print_json_lines(items),
         Format::Plain => items.iter().map(row).try_for_each(print_tab_separated),
         Format::Table => {
             print_table(heading, &Vec::from_iter(items.iter().map(|item| row(item).map(Cell::from))), first)
@@ -171,6 +188,15 @@ fn colourize(text: &str, tone: TextStyle, colour: bool) -> String {
         TextStyle::Bad => 31,
     };
     if colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
+}
+
+/// Formats the time until a key expires: as an age in a table, and otherwise in milliseconds. `-` means never.
+pub(crate) fn format_ttl(ttl: Option<Duration>, format: Format) -> String {
+    match ttl {
+        None => "-".to_owned(),
+        Some(ttl) if format == Format::Table => format_age(ttl),
+        Some(ttl) => ttl.as_millis().to_string(),
+    }
 }
 
 /// Escapes and truncates a value for display in a table cell.

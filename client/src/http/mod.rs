@@ -27,6 +27,7 @@ pub use operations::lock::{Election, Lock, LockBuilder};
 pub use operations::read::{Entry, Get, ReadInfo};
 pub use operations::registration::{Registration, RegistrationBuilder, RegistrationStatus};
 pub use operations::ring::{RingClient, RingConsistency, RingContext, RingEntry, RingGet, RingWrite, RingWriteResult};
+pub use operations::ring_list::{RingList, RingPage};
 pub use operations::update::{Increment, Update};
 pub use operations::watch::{Watch, WatchBuilder};
 pub use operations::write::{Delete, DeletePrefix, Put, Txn};

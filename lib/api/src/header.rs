@@ -28,6 +28,8 @@ pub const CREATE_REVISION: &str = "muster-create-revision";
 pub const KEY_VERSION: &str = "muster-key-version";
 /// The lease of the key, if it has one.
 pub const LEASE: &str = "muster-lease";
+/// The milliseconds until the key expires, if it does and the request has `with_ttl=true`.
+pub const TTL_MS: &str = "muster-ttl-ms";
 /// The oldest revision that can be read. Listings include this header.
 pub const OLDEST_REVISION: &str = "muster-oldest-revision";
 /// The revision at which a key was read, if the request has `revision` or `time`.

@@ -205,6 +205,11 @@ pub struct Item {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub lease: Option<LeaseId>,
+    /// In a listing with `with_ttl=true`, the milliseconds that `lease` has left now. It is 0 if the lease has ended
+    /// since the listing's revision. A key's TTL also ends when the key is overwritten.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub ttl_ms: Option<u64>,
 }
 
 impl Item {

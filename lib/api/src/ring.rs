@@ -58,6 +58,10 @@ pub struct RingWriteResponse {
 pub struct RingKeys {
     /// The keys. A page can be short, or even empty, although further pages follow.
     pub keys: Vec<String>,
+    /// With `with_values=true`, the value of each key. An incomplete page lacks the values in its missing slots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub items: Option<Vec<RingItem>>,
     /// The `start_after` of the next page; `null` on the last page.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<String>,
@@ -67,6 +71,34 @@ pub struct RingKeys {
     /// The slots for which no quorum of owners responded. The page may lack their keys, or list deleted ones.
     /// `/cluster/ring?key=K` returns the slot of a key.
     pub missing_slots: Vec<usize>,
+}
+
+/// A key of the ring, with the value that a quorum read returns.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct RingItem {
+    /// The key.
+    pub key: String,
+    /// The latest value.
+    #[serde(flatten, with = "crate::kv::text_or_base64")]
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::TextOrBase64, inline))]
+    pub value: Option<Value>,
+    /// The `Content-Type` that the value was written with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub content_type: Option<String>,
+    /// Milliseconds until the value expires; absent if it does not expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub ttl_ms: Option<u64>,
+    /// Identifies the values in this item. A write with this context replaces them and no others.
+    pub context: String,
+    /// How many values and deletes the key has. It is above 1 only after concurrent writes.
+    pub siblings: usize,
+    /// With `siblings=all`, the key's other values and deletes, latest first; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<Sibling>,
 }
 
 /// The ring as a node knows it.

@@ -8,7 +8,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use muster_common::fair::{ClientId, FairPermit, FairSemaphore, RecentUsage};
-use muster_server::service::ring::{KeyState, Ring, RingError, RingRequest};
+use muster_server::service::ring::{KeyPage, KeyState, PageRequest, Ring, RingError, RingRequest};
 use muster_store::memory;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -33,7 +33,7 @@ pub(super) struct RingQueue {
     window: FairSemaphore,
     /// Listings have their own window, so that a client's small requests do not wait behind them.
     listings: FairSemaphore,
-    /// One permit for each key that listings may hold while they wait for other owners.
+    /// One permit for each key that listings may hold while they wait for other owners. Values count by their size.
     listed_keys: FairSemaphore,
 }
 
@@ -62,11 +62,17 @@ impl RingQueue {
         hold_during(permit, MAX_HOLD, pin!(ring.execute_request(request))).await
     }
 
-    /// Runs a listing of up to `limit` keys for the current client.
-    pub(super) async fn list<T>(&self, limit: usize, listing: impl Future<Output = T>) -> T {
+    /// Lists a page for the current client. The caller must charge the page to a budget before it awaits anything else.
+    pub(super) async fn list(
+        &self,
+        ring: &Ring,
+        request: PageRequest,
+        max_value_bytes: usize,
+    ) -> Result<KeyPage, RingError> {
         let permit = self.wait_if_heavy(&self.listings, LISTING_COST, MAX_LISTING_WAIT).await;
-        let _memory = self.listed_keys.acquire_for(ClientId::current(), limit).await;
-        hold_during(permit, MAX_HOLD * LISTING_COST as u32, pin!(listing)).await
+        let keys = request.limit + request.value_memory(max_value_bytes) / LISTED_KEY_BYTES;
+        let _memory = self.listed_keys.acquire_for(ClientId::current(), keys).await;
+        hold_during(permit, MAX_HOLD * LISTING_COST as u32, pin!(ring.list_keys(request))).await
     }
 
     async fn wait_if_heavy(&self, window: &FairSemaphore, cost: usize, limit: Duration) -> Option<FairPermit> {

@@ -27,6 +27,7 @@ pub struct ListBuilder {
     delimiter: Option<Key>,
     start_after: Option<Key>,
     keys_only: bool,
+    with_ttl: bool,
     freshness: Freshness,
     page_size: Option<usize>,
     timeout: Option<Duration>,
@@ -64,6 +65,7 @@ impl Client {
             delimiter: None,
             start_after: None,
             keys_only: false,
+            with_ttl: false,
             freshness: Freshness::default(),
             page_size: None,
             timeout: None,
@@ -105,7 +107,8 @@ impl ListBuilder {
             .with_query_bytes("start_after", self.start_after.as_ref())
             .with_optional_query("keys_only", self.keys_only.then_some(true))
             .with_optional_query("limit", self.page_size);
-        let response = self.client.read_keys(target, self.freshness, self.timeout).await?;
+        let (response, lacks_ttls) =
+            self.client.read_keys_and_ttls(target, self.with_ttl, self.freshness, self.timeout).await?;
         let read = ReadInfo::from_response(&response);
         let Page { revision, items, prefixes, next, .. } = response.into_json()?;
         self.client.observe_revision(Some(revision));
@@ -113,6 +116,9 @@ impl ListBuilder {
         self.freshness = Freshness { revision: Some(revision), ..Freshness::LOCAL };
         let to_entry = |item| entry_from_item(item, ReadInfo { revision, ..read });
         let mut rest: VecDeque<Entry> = items.into_iter().map(to_entry).collect();
+        if lacks_ttls {
+            self.client.look_up_ttls(rest.make_contiguous()).await?;
+        }
         if let Some(prefixes) = prefixes {
             rest.extend(prefixes.into_iter().map(|key| Entry { key, is_prefix: true, ..to_entry(Item::default()) }));
             rest.make_contiguous().sort_by(|left, right| left.key.as_bytes().cmp(right.key.as_bytes()));
@@ -188,7 +194,7 @@ impl std::fmt::Debug for List {
 }
 
 pub(super) fn entry_from_item(item: Item, read: ReadInfo) -> Entry {
-    let Item { key, value, content_type, create_revision, modify_revision, version, lease, .. } = item;
+    let Item { key, value, content_type, create_revision, modify_revision, version, lease, ttl_ms, .. } = item;
     Entry {
         key,
         value: value.unwrap_or_default().0,
@@ -197,6 +203,7 @@ pub(super) fn entry_from_item(item: Item, read: ReadInfo) -> Entry {
         modify_revision,
         version,
         lease,
+        ttl: ttl_ms.map(Duration::from_millis),
         is_prefix: false,
         read,
     }

@@ -11,6 +11,7 @@ pub(crate) mod overviews;
 pub(crate) mod read;
 pub(crate) mod registration;
 pub(crate) mod ring;
+pub(crate) mod ring_list;
 pub(crate) mod update;
 pub(crate) mod users;
 pub(crate) mod values;

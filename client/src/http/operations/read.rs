@@ -1,25 +1,25 @@
 //! Reads of one key, and how fresh a read must be.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::IntoFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use reqwest::StatusCode;
 use reqwest::header::CONTENT_TYPE;
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::write::CallFuture;
-#[cfg(doc)]
-use crate::api::ErrorCode;
 use crate::api::cluster::Revision;
 use crate::api::kv::Consistency;
 use crate::api::lease::LeaseId;
 use crate::api::quantity::Span;
 use crate::api::time::Time;
 use crate::api::watch::History;
-use crate::api::{Key, header};
+use crate::api::{ErrorCode, Key, header};
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::race::first_success;
@@ -29,6 +29,8 @@ use crate::http::transport::{Request, Response};
 
 /// How much longer a local read may take, while the client looks for a node that has a leader.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
+/// The number of concurrent requests that fetch what a node of release 5.0 cannot put into a page.
+pub(super) const MAX_CONCURRENT_READS: usize = 16;
 
 /// A key's value and its revisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,6 +51,9 @@ pub struct Entry {
     pub version: u64,
     /// The lease that the key is attached to.
     pub lease: Option<LeaseId>,
+    /// The time until the key expires. Only a read with [`Get::with_ttl`] or
+    /// [`ListBuilder::with_ttl`](crate::http::ListBuilder::with_ttl) fills in this field.
+    pub ttl: Option<Duration>,
     /// Whether this is a common prefix in a listing with a [delimiter](crate::http::ListBuilder::delimiter). Its value
     /// is then empty, and its revisions are 0.
     pub is_prefix: bool,
@@ -137,6 +142,16 @@ macro_rules! read_options {
                 self
             }
 
+            /// Also returns [the time until each key expires](crate::Entry::ttl). For keys with a TTL or a lease, this
+            /// needs the leader, even in a local read.
+            ///
+            /// The time is what the key's lease has left now. At an old revision, and so in a listing, it is zero if the
+            /// lease has ended since. A key's TTL also ends when the key is overwritten.
+            pub fn with_ttl(mut self) -> Self {
+                self.with_ttl = true;
+                self
+            }
+
             /// Sets the timeout of the call, including retries. For a listing, it applies to each page.
             pub fn timeout(mut self, timeout: Duration) -> Self {
                 self.timeout = Some(timeout);
@@ -156,6 +171,7 @@ read_options!(Get);
 pub struct Get {
     client: Client,
     key: Result<Key, Error>,
+    with_ttl: bool,
     freshness: Freshness,
     timeout: Option<Duration>,
 }
@@ -172,7 +188,7 @@ impl Client {
     /// - The [common errors](Error#common-errors).
     pub fn get(&self, key: impl Into<Key>) -> Get {
         let key = Key::new(key).map_err(Error::from);
-        Get { client: self.clone(), key, freshness: Freshness::default(), timeout: None }
+        Get { client: self.clone(), key, with_ttl: false, freshness: Freshness::default(), timeout: None }
     }
 
     /// Returns a page of the changes of a key, newest first, up to `revision` or the latest. For the next page, pass
@@ -216,6 +232,38 @@ impl Client {
         Ok(Box::pin(self.read_from_node_with_leader(request, &response.endpoint)).await.unwrap_or(response))
     }
 
+    /// Like [`Self::read_keys`], and asks for the TTLs if `with_ttl` is set. Also returns whether the caller must
+    /// [look them up](Self::look_up_ttls), because the node runs release 5.0, which rejects the parameter.
+    pub(super) async fn read_keys_and_ttls(
+        &self,
+        target: RequestTarget,
+        with_ttl: bool,
+        freshness: Freshness,
+        within: Option<Duration>,
+    ) -> Result<(Response, bool), Error> {
+        if with_ttl {
+            match self.read_keys(target.clone().with_query("with_ttl", true), freshness, within).await {
+                Err(error) if error.code() == Some(ErrorCode::BadRequest) => {}
+                response => return Ok((response?, false)),
+            }
+        }
+        Ok((self.read_keys(target, freshness, within).await?, with_ttl))
+    }
+
+    /// Fills in the TTLs with one request for each lease.
+    pub(super) async fn look_up_ttls(&self, entries: &mut [Entry]) -> Result<(), Error> {
+        let leases = BTreeSet::from_iter(entries.iter().filter_map(|entry| entry.lease));
+        let lookups = stream::iter(leases).map(|id| async move {
+            let remaining_ms = self.lease_info(id, None).await?.map_or(0, |info| info.remaining_ms);
+            Ok::<_, Error>((id, Duration::from_millis(remaining_ms)))
+        });
+        let ttls: BTreeMap<LeaseId, Duration> = lookups.buffer_unordered(MAX_CONCURRENT_READS).try_collect().await?;
+        for entry in entries {
+            entry.ttl = entry.lease.map(|id| ttls[&id]);
+        }
+        Ok(())
+    }
+
     /// Repeats a read on the nodes other than `leaderless`, and moves the client to the first one that has a leader.
     async fn read_from_node_with_leader(&self, request: Request, leaderless: &str) -> Option<Response> {
         let others = self.lock_routes().begin_search_for_leader(leaderless, Instant::now());
@@ -251,7 +299,8 @@ impl Get {
     async fn send(self) -> Result<Option<Entry>, Error> {
         let key = self.key?;
         let target = RequestTarget::new(format!("/kv/{}", key.to_path()));
-        let response = self.client.read_keys(target, self.freshness, self.timeout).await?;
+        let (response, lacks_ttl) =
+            self.client.read_keys_and_ttls(target, self.with_ttl, self.freshness, self.timeout).await?;
         if response.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
@@ -260,7 +309,7 @@ impl Get {
         else {
             return Err(response.invalid_response_error(false, "missing revision headers".to_owned()));
         };
-        Ok(Some(Entry {
+        let mut entry = Entry {
             is_prefix: false,
             key,
             content_type: unless_default(response.header_text(CONTENT_TYPE.as_str()).map(str::to_owned)),
@@ -268,9 +317,14 @@ impl Get {
             modify_revision: modified,
             version: response.header_number(header::KEY_VERSION).unwrap_or_default(),
             lease: response.header_text(header::LEASE).and_then(|id| id.parse().ok()),
+            ttl: response.header_number(header::TTL_MS).map(Duration::from_millis),
             read: ReadInfo::from_response(&response),
             value: response.body,
-        }))
+        };
+        if lacks_ttl {
+            Box::pin(self.client.look_up_ttls(std::slice::from_mut(&mut entry))).await?;
+        }
+        Ok(Some(entry))
     }
 }
 

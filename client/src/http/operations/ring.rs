@@ -11,13 +11,14 @@ use reqwest::{Method, StatusCode};
 use uuid::Uuid;
 
 use super::write::{CallFuture, WriteBuilder};
+#[cfg(doc)]
+use crate::api::ErrorCode;
 use crate::api::lease::MIN_TTL;
 use crate::api::quantity::Span;
-use crate::api::ring::{ForgetRequest, KeyOwners, Ring, RingKeys, Siblings};
-use crate::api::{ErrorCode, Key, Outcome, header};
+use crate::api::ring::{ForgetRequest, KeyOwners, Ring, Sibling, Siblings};
+use crate::api::{Key, header};
 use crate::http::client::Client;
 use crate::http::error::Error;
-use crate::http::routing::routes::Destination;
 use crate::http::transport::target::{RequestTarget, append_query_param};
 use crate::http::transport::{Request, Response, ServerKind};
 
@@ -45,7 +46,7 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_
 /// ```
 #[derive(Debug, Clone)]
 pub struct RingClient {
-    client: Client,
+    pub(super) client: Client,
 }
 
 /// How many owners of a key must take part in a read or write.
@@ -126,12 +127,20 @@ pub struct RingEntry {
     pub value: Option<Bytes>,
     /// The content type of the value.
     pub content_type: Option<String>,
-    /// The time until the value expires. Only [`RingGet::siblings`] and [`RingGet::resolve`] fill in this field.
+    /// The time until the value expires. A plain [`RingClient::get`] fills it in only with [`RingGet::with_ttl`].
     pub ttl: Option<Duration>,
     /// The number of values of the key, including deletes. It is above 1 only after concurrent writes.
     pub siblings: usize,
     /// Identifies the values that this read returned, for [`RingWrite::context`]. An absent key has a context too.
     pub context: RingContext,
+}
+
+impl RingEntry {
+    /// Returns the entry for another value of the same read.
+    pub(super) fn with_sibling(&self, sibling: Sibling) -> Self {
+        let (value, ttl) = (sibling.value.map(|value| value.0), sibling.ttl_ms.map(Duration::from_millis));
+        Self { value, content_type: sibling.content_type, ttl, ..self.clone() }
+    }
 }
 
 /// The response to a write of the ring.
@@ -155,6 +164,7 @@ pub struct RingWriteResult {
 pub struct RingGet {
     client: Client,
     key: Result<Key, Error>,
+    with_ttl: bool,
     consistency: RingConsistency,
     timeout: Option<Duration>,
 }
@@ -200,7 +210,13 @@ impl RingClient {
     /// - The [common errors](Error#common-errors).
     pub fn get(&self, key: impl Into<String>) -> RingGet {
         let key = Key::new(key.into()).map_err(|error| Error::Invalid(error.to_string()));
-        RingGet { client: self.client.clone(), key, consistency: RingConsistency::default(), timeout: None }
+        RingGet {
+            client: self.client.clone(),
+            key,
+            with_ttl: false,
+            consistency: RingConsistency::default(),
+            timeout: None,
+        }
     }
 
     /// Writes a key. The value can be any bytes. It replaces all current values, unless there is a
@@ -230,57 +246,6 @@ impl RingClient {
     fn new_write(&self, method: Method, key: String, body: Bytes) -> RingWrite {
         let write = WriteBuilder::for_key(&self.client, method, "d", key.clone().into(), body);
         RingWrite { write, key, consistency: RingConsistency::default() }
-    }
-
-    /// Returns a page of the keys that begin with `prefix` and have a value, after `start_after`. For the next page,
-    /// pass [`RingKeys::next`].
-    ///
-    /// # Errors
-    /// - [`ErrorCode::TooFewCopies`] if a part of the ring has no quorum. [`Self::partial_keys`] lists the rest.
-    /// - [`ErrorCode::BadRequest`] if the prefix is longer than a key.
-    /// - The [common errors](Error#common-errors).
-    pub async fn keys(&self, prefix: impl Into<String>, start_after: Option<&str>) -> Result<RingKeys, Error> {
-        let response = self.send_listing(&prefix.into(), start_after, false).await?;
-        let endpoint = response.endpoint.clone();
-        let page: RingKeys = response.into_json()?;
-        if page.complete {
-            return Ok(page);
-        }
-        // A node of release 5.0 returns a partial page unasked.
-        Err(Error::Refused {
-            code: ErrorCode::TooFewCopies,
-            message: "too few owners of some of the ring's slots responded".to_owned(),
-            outcome: Outcome::NotApplied,
-            endpoint,
-            retry_after: None,
-            can_read_locally: false,
-            was_applied: false,
-        })
-    }
-
-    /// Like [`Self::keys`], but returns a page even if a part of the ring has no quorum. Unless the page is
-    /// [complete](RingKeys::complete), it may omit keys or include deleted ones.
-    ///
-    /// # Errors
-    /// [`ErrorCode::BadRequest`] if the prefix is longer than a key, and the [common errors](Error#common-errors).
-    pub async fn partial_keys(&self, prefix: impl Into<String>, start_after: Option<&str>) -> Result<RingKeys, Error> {
-        let prefix = prefix.into();
-        match self.send_listing(&prefix, start_after, true).await.and_then(Response::into_json) {
-            // A node of release 5.0 rejects the parameter, and does not need it.
-            Err(error) if error.code() == Some(ErrorCode::BadRequest) => {
-                self.send_listing(&prefix, start_after, false).await?.into_json()
-            }
-            page => page,
-        }
-    }
-
-    async fn send_listing(&self, prefix: &str, start_after: Option<&str>, partial: bool) -> Result<Response, Error> {
-        let target = RequestTarget::new("/d")
-            .with_query("prefix", prefix)
-            .with_optional_query("start_after", start_after)
-            .with_optional_query("partial", partial.then_some(true));
-        let request = Request { waits_for_quorum: false, ..Request::get(target.into_string()) };
-        self.client.send_with_retries(&request, Destination::Any, None).await
     }
 
     /// Returns the ring's layout: how many slots each node owns, and how many slots are moving.
@@ -338,6 +303,12 @@ impl RingGet {
         self
     }
 
+    /// Also returns [the time until the value expires](RingEntry::ttl).
+    pub fn with_ttl(mut self) -> Self {
+        self.with_ttl = true;
+        self
+    }
+
     /// Reads all concurrent values, latest first. The result is never empty: for an absent key, it has one entry whose
     /// `value` is `None`.
     ///
@@ -352,11 +323,7 @@ impl RingGet {
         if all.siblings.is_empty() {
             return Err(response.invalid_response_error(false, "the siblings are missing".to_owned()));
         }
-        let entries = all.siblings.into_iter().map(|sibling| {
-            let (value, ttl) = (sibling.value.map(|value| value.0), sibling.ttl_ms.map(Duration::from_millis));
-            RingEntry { value, content_type: sibling.content_type, ttl, ..latest.clone() }
-        });
-        Ok(entries.collect())
+        Ok(all.siblings.into_iter().map(|sibling| latest.with_sibling(sibling)).collect())
     }
 
     /// Reads the key. If the key has several concurrent values, replaces them with the result of `merge` and returns
@@ -412,6 +379,7 @@ impl RingGet {
         let key = self.key?;
         let target = RequestTarget::new(format!("/d/{}", key.to_path()))
             .with_optional_query("siblings", siblings)
+            .with_optional_query("with_ttl", (self.with_ttl && siblings.is_none()).then_some(true))
             .with_optional_query("consistency", self.consistency.to_query_value());
         let request = Request { may_wait_on_node: true, ..Request::get(target.into_string()) };
         let response = self.client.send_to_ring_owner(key.to_str()?, &request, self.timeout).await?;
@@ -426,6 +394,7 @@ impl RingGet {
         if response.status.is_success() {
             entry.value = Some(response.body.clone());
             entry.content_type = response.header_text(CONTENT_TYPE.as_str()).map(str::to_owned);
+            entry.ttl = response.header_number(header::TTL_MS).map(Duration::from_millis);
         }
         Ok((entry, response))
     }
@@ -519,6 +488,7 @@ mod tests {
     use muster_test_support::stand_in::{StandIn, error, ring};
 
     use super::*;
+    use crate::api::ErrorCode;
 
     async fn client(node: &StandIn) -> RingClient {
         Client::builder().discovery(false).endpoint(&node.address).build().unwrap().ring()
@@ -560,18 +530,6 @@ mod tests {
         assert_eq!(latest, deleted);
         let red = RingEntry { value: Some("red".into()), content_type: Some("a/b".into()), ..deleted.clone() };
         assert_eq!(client.get("k").siblings().await.unwrap(), [deleted, red]);
-    }
-
-    #[tokio::test]
-    async fn a_node_that_lacks_the_parameter_gives_a_partial_page_only_on_request() {
-        let node = StandIn::start(|request| match request.target.contains("partial") {
-            true => error(400, "bad_request", "null"),
-            false => ring(200, 1, r#"{"keys":["a"],"next":null,"complete":false,"missing_slots":[7]}"#),
-        })
-        .await;
-        let client = client(&node).await;
-        assert_eq!(client.keys("", None).await.unwrap_err().code(), Some(ErrorCode::TooFewCopies));
-        assert_eq!(client.partial_keys("", None).await.unwrap().keys, ["a"]);
     }
 
     #[tokio::test]

@@ -7,7 +7,7 @@ use percent_encoding::{percent_encode, utf8_percent_encode};
 use crate::api::key::ESCAPED;
 
 /// Builds a path with a query.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct RequestTarget {
     text: String,
     separator: char,

@@ -30,6 +30,7 @@ const REVISION: HeaderName = HeaderName::from_static(muster::REVISION);
 const CREATE_REVISION: HeaderName = HeaderName::from_static(muster::CREATE_REVISION);
 const KEY_VERSION: HeaderName = HeaderName::from_static(muster::KEY_VERSION);
 const LEASE: HeaderName = HeaderName::from_static(muster::LEASE);
+pub(super) const TTL_MS: HeaderName = HeaderName::from_static(muster::TTL_MS);
 pub(super) const OLDEST_REVISION: HeaderName = HeaderName::from_static(muster::OLDEST_REVISION);
 pub(super) const READ_REVISION: HeaderName = HeaderName::from_static(muster::READ_REVISION);
 const STALENESS_MS: HeaderName = HeaderName::from_static(muster::STALENESS_MS);
@@ -135,6 +136,7 @@ pub(super) fn to_api_item(key: &Bytes, found: &Versioned) -> Item {
         modify_revision: found.modify_revision,
         version: found.version,
         lease: found.lease,
+        ttl_ms: None,
     }
 }
 

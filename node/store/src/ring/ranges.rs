@@ -5,12 +5,13 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use muster_ring_core::{HashRange, Record};
+use tokio::time::Instant;
 
 use super::rows::{LIVE_KEY, LiveKeyEntry, live_key_row_name, row_range_for_hashes};
-use super::{HashBounds, MergeQueue, RingKey, RingStore, StoreShared};
+use super::{HashBounds, MergeQueue, READ_TIMEOUT, RingKey, RingStore, StoreShared};
 use crate::engine::{Rows, Snapshot};
 use crate::error::StateError;
-use crate::values::Stub;
+use crate::values::{Stub, full_row_len};
 
 /// The keys in a hash range, each with the digest of its record.
 pub type KeyDigests = BTreeMap<RingKey, u64>;
@@ -147,6 +148,38 @@ impl RingStore {
             Ok((keys, false))
         };
         self.read_on_blocking_thread(scan).await
+    }
+
+    /// Reads the records of the first `keys`. Stops before a record that would take their total size beyond `max_bytes`,
+    /// without loading it, so the result may be empty. On a slow disk, it also stops early rather than time out.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub async fn read_records(&self, keys: Vec<RingKey>, max_bytes: usize) -> Result<Vec<Record>, StateError> {
+        let until = Instant::now() + READ_TIMEOUT / 4;
+        let read = move |shared: &StoreShared| {
+            let snapshot = shared.generation.engine()?.snapshot();
+            let mut records = Vec::new();
+            let mut bytes = 0;
+            for key in keys {
+                // Don't add rows to the cache, or an export would evict those that are in use.
+                let stored = match shared.cache.get(&key.0) {
+                    Ok(row) => row,
+                    Err(_) => snapshot.get(&key.0)?.unwrap_or_default(),
+                };
+                bytes += full_row_len(&stored);
+                if bytes > max_bytes {
+                    break;
+                }
+                let row = snapshot.values.resolve_stub(&key.0[1..], stored)?;
+                records.push(if row.is_empty() { Record::default() } else { shared.decode_row(&row)? });
+                if Instant::now() > until {
+                    break;
+                }
+            }
+            Ok(records)
+        };
+        self.read_on_blocking_thread(read).await
     }
 
     /// Returns the digest of the records in a range. Two nodes with the same records have the same digest.

@@ -8,6 +8,7 @@ mod coordination;
 mod guesses;
 mod limits;
 mod own_writes;
+mod pages;
 mod parents;
 mod reads;
 mod registration;

@@ -165,6 +165,9 @@ async fn a_complete_list_has_the_writes_that_an_owner_missed() {
     assert!(refusal.text().contains("partial=true"), "{refusal:?}");
     let partial: RingKeys = cluster.http.get(at(&cluster, 2, "/d?partial=true")).ok().await.json();
     assert!(!partial.complete && !partial.missing_slots.is_empty(), "{partial:?}");
+    cluster.http.get(at(&cluster, 2, "/d?with_values=true")).expect(503).await;
+    let values: RingKeys = cluster.http.get(at(&cluster, 2, "/d?with_values=true&partial=true")).ok().await.json();
+    assert_eq!((values.complete, values.keys, values.items), (false, partial.keys, Some(Vec::new())));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -229,9 +232,9 @@ async fn the_ring_grows_and_loses_a_node_without_losing_a_key() {
     cluster.ready_all().await;
     settled(&cluster, 5).await;
     let ring = cluster.client().ring();
-    let first = ring.keys("key1", None).await.unwrap();
-    let second = ring.keys("key1", first.next.as_deref()).await.unwrap();
-    assert_eq!((first.keys.len(), second.keys.len(), second.next), (100, 11, None), "key1, key10 to 19, key100 to 199");
+    assert_eq!(ring.keys("key1", None).await.unwrap().keys.len(), 111, "key1, key10 to 19, key100 to 199");
+    let listed = super::pages::list_all(ring.list("key1")).await;
+    assert!(listed.len() == 111 && listed.iter().all(|entry| entry.value.as_deref() == Some(b"new")), "{listed:?}");
     cluster.nodes[1].kill();
     for number in 0..200 {
         let node = [0, 2, 3, 4][number % 4];

@@ -454,6 +454,36 @@ async fn a_directory_that_the_previous_release_has_created_but_not_joined_starts
     has_version(&cluster, PREVIOUS_VERSION).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
+async fn exports_have_values_and_ttls_at_every_step_of_an_upgrade() {
+    let mut cluster = old_cluster().await;
+    let (client, hour) = (cluster.client(), Duration::from_secs(3_600));
+    for key in ["s/1", "s/2", "s/3"] {
+        client.put(key, key).ttl(hour).await.unwrap();
+        client.ring().put(key, key).ttl(hour).await.unwrap();
+    }
+    // Upgrade the leader last, so that new nodes have an old leader.
+    let leader = cluster.leader().await;
+    for upgraded in [(leader + 1) % 3, (leader + 2) % 3, leader] {
+        cluster.nodes[upgraded].process.terminate(STOP).await;
+        cluster.nodes[upgraded].process.run_as(binaries::program("muster-node"));
+        cluster.nodes[upgraded].start().await;
+        cluster.settled().await;
+        for node in 0..3 {
+            let soonest_ms = cluster.status(node).await.time_ms + hour.as_millis() as u64 / 2;
+            for keyspace in [&[][..], &["--ring"]] {
+                let export = ["export", "s/", "--no-discovery", "--endpoint", &cluster.endpoint(node)];
+                let out = muster(&[&export, keyspace].concat()).await.exits(0).out;
+                let lines = out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+                let is_whole =
+                    |line: &Value| line["text"] == line["key"] && line["expires_ms"].as_u64() > Some(soonest_ms);
+                assert_eq!(lines.filter(is_whole).count(), 3, "node {node}, after node {upgraded}: {out}");
+            }
+        }
+    }
+}
+
 /// Shell commands in the order in which they run. Each succeeds, and prints the text beside it.
 const COMMANDS: &[(&str, &str)] = &[
     ("$muster put app/color red && $muster put app/color blue --ttl 1h && $muster get app/color", "blue"),

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::commands::data::history::ReadRevisionArgs;
-use crate::commands::data::list::{to_item, warn_if_stale};
+use crate::commands::data::list::{Columns, print_page, to_item, warn_if_stale};
 use crate::connect::ConsistencyArgs;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
@@ -36,6 +36,10 @@ pub(crate) struct Get {
 
     #[command(flatten)]
     as_of: ReadRevisionArgs,
+
+    /// Also show the time until the key expires, in a row as `muster list` prints it
+    #[arg(long)]
+    with_ttl: bool,
 
     /// `etcdctl get` has a --prefix flag. This command accepts it only to print an error that points to `muster list`.
     #[arg(long, hide = true)]
@@ -76,6 +80,9 @@ impl Get {
         if let Some(Span(age)) = self.max_staleness {
             get = get.max_staleness(age);
         }
+        if self.with_ttl {
+            get = get.with_ttl();
+        }
         let Some(entry) = get.await? else {
             let key = output::escape_bytes(self.key.as_bytes());
             let hint = match revision {
@@ -92,6 +99,7 @@ impl Get {
                 revision: entry.read.revision,
                 staleness_ms: entry.read.staleness.map(|behind| behind.as_millis()),
             })?,
+            _ if self.with_ttl => print_page(&[entry], Columns { value: true, ttl: true }, format, true)?,
             Format::Table | Format::Plain => output::print_bytes(&entry.value)?,
         }
         Ok(())

@@ -7,11 +7,12 @@ use muster_client::api::Key;
 use muster_client::api::kv::{Item, MAX_PAGE, Value};
 use muster_client::{Client, Consistency, Entry, ReadInfo};
 use muster_common::flags::parse_positive_count;
+use serde::Serialize;
 
 use crate::commands::data::history::ReadRevisionArgs;
 use crate::connect::ConsistencyArgs;
 use crate::failure::Failure;
-use crate::output::{self, Format};
+use crate::output::{self, Cell, Format};
 
 pub(super) const WILDCARD_HINT: &str = "No keys found. `*` is not a wildcard: pass only the prefix before it.";
 
@@ -48,12 +49,30 @@ pub(crate) struct List {
     #[arg(long)]
     keys: bool,
 
+    /// Also show the time until each key expires. Plain output has it in the last column, in milliseconds
+    #[arg(long)]
+    with_ttl: bool,
+
     /// Stop after N keys
     #[arg(long, value_name = "N", value_parser = parse_positive_count::<NonZeroUsize>)]
     limit: Option<NonZeroUsize>,
 
     #[command(flatten)]
     pub(crate) consistency: ConsistencyArgs,
+}
+
+/// The optional columns of a listing.
+#[derive(Clone, Copy)]
+pub(super) struct Columns {
+    pub(super) value: bool,
+    pub(super) ttl: bool,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum JsonLine<'a> {
+    Prefix { prefix: &'a Key },
+    Key(Item),
 }
 
 impl List {
@@ -71,6 +90,9 @@ impl List {
         if self.keys {
             list = list.keys_only();
         }
+        if self.with_ttl {
+            list = list.with_ttl();
+        }
         let mut pages = list.await?;
         let mut first = true;
         while left > 0 {
@@ -84,7 +106,7 @@ impl List {
             if first && let Some(entry) = page.first() {
                 warn_if_stale(client, entry.read);
             }
-            print_page(&page, self.keys, format, first)?;
+            print_page(&page, Columns { value: !self.keys, ttl: self.with_ttl }, format, first)?;
             first = false;
             is_unmatched_pattern &= page.is_empty();
         }
@@ -97,8 +119,9 @@ impl List {
 
 /// Converts an entry to the JSON of the HTTP API.
 pub(super) fn to_item(entry: &Entry) -> Item {
-    let Entry { key, value, content_type, create_revision, modify_revision, version, lease, .. } = entry.clone();
-    Item { key, value: Some(Value(value)), content_type, create_revision, modify_revision, version, lease }
+    let Entry { key, value, content_type, create_revision, modify_revision, version, lease, ttl, .. } = entry.clone();
+    let ttl_ms = ttl.map(|ttl| ttl.as_millis() as u64);
+    Item { key, value: Some(Value(value)), content_type, create_revision, modify_revision, version, lease, ttl_ms }
 }
 
 /// Tells people about the result of a local read on a node that has lost its leader.
@@ -110,32 +133,44 @@ pub(super) fn warn_if_stale(client: &Client, read: ReadInfo) {
     }
 }
 
-fn print_page(page: &[Entry], keys: bool, format: Format, first: bool) -> std::io::Result<()> {
+pub(super) fn print_page(page: &[Entry], columns: Columns, format: Format, first: bool) -> std::io::Result<()> {
     let key = |entry: &Entry| output::escape_bytes(entry.key.as_bytes());
     let revision = |entry: &Entry| if entry.is_prefix { "-".to_owned() } else { entry.modify_revision.to_string() };
     let preview = |entry: &Entry| {
         if entry.is_prefix { "(prefix)".to_owned() } else { output::format_value_preview(&entry.value) }
     };
+    let ttl = |entry: &Entry| output::format_ttl(entry.ttl, format);
     match format {
-        Format::Json => page.iter().try_for_each(|entry| {
-            if entry.is_prefix {
-                return output::print_json(&serde_json::json!({ "prefix": entry.key }));
-            }
-            let item = to_item(entry);
-            output::print_json(&if keys { Item { value: None, ..item } } else { item })
-        }),
-        Format::Plain if keys => page.iter().try_for_each(|entry| output::print_line(&key(entry))),
-        Format::Plain => page.iter().try_for_each(|entry| {
-            output::print_line(&format!("{}\t{}", key(entry), output::escape_bytes(&entry.value)))
-        }),
+        Format::Json => output::print_json_lines(page.iter().map(|entry| match entry.is_prefix {
+            true => JsonLine::Prefix { prefix: &entry.key },
+            false if columns.value => JsonLine::Key(to_item(entry)),
+            false => JsonLine::Key(Item { value: None, ..to_item(entry) }),
+        })),
+        Format::Plain => output::print_lines(page.iter().map(|entry| {
+            let value = columns.value.then(|| output::escape_bytes(&entry.value));
+            Vec::from_iter([Some(key(entry)), value, columns.ttl.then(|| ttl(entry))].into_iter().flatten()).join("\t")
+        })),
         Format::Table if page.is_empty() => Ok(()),
-        Format::Table if keys => {
-            let row = |entry: &Entry| [key(entry).into(), revision(entry).into()];
-            output::print_table(["KEY", "REVISION"], &page.iter().map(row).collect::<Vec<_>>(), first)
-        }
-        Format::Table => {
-            let row = |entry: &Entry| [key(entry).into(), revision(entry).into(), preview(entry).into()];
-            output::print_table(["KEY", "REVISION", "VALUE"], &page.iter().map(row).collect::<Vec<_>>(), first)
-        }
+        Format::Table => match (columns.ttl, columns.value) {
+            (false, false) => print_table(["KEY", "REVISION"], page, first, |it| [key(it), revision(it)]),
+            (true, false) => {
+                print_table(["KEY", "REVISION", "TTL"], page, first, |it| [key(it), revision(it), ttl(it)])
+            }
+            (false, true) => {
+                print_table(["KEY", "REVISION", "VALUE"], page, first, |it| [key(it), revision(it), preview(it)])
+            }
+            (true, true) => print_table(["KEY", "REVISION", "TTL", "VALUE"], page, first, |it| {
+                [key(it), revision(it), ttl(it), preview(it)]
+            }),
+        },
     }
+}
+
+fn print_table<const N: usize>(
+    heading: [&str; N],
+    page: &[Entry],
+    first: bool,
+    row: impl Fn(&Entry) -> [String; N],
+) -> std::io::Result<()> {
+    output::print_table(heading, &Vec::from_iter(page.iter().map(|entry| row(entry).map(Cell::from))), first)
 }

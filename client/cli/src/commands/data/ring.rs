@@ -64,6 +64,10 @@ struct Get {
     #[arg(long)]
     siblings: bool,
 
+    /// Also show the time until the value expires, in a row as `muster ring list --with-values` prints it
+    #[arg(long, conflicts_with = "siblings")]
+    with_ttl: bool,
+
     /// How many owners of the key must respond: one, quorum (a majority), all, or a number. With less than a majority,
     /// recent writes may be missing
     #[arg(long, value_name = "OWNERS", default_value = "quorum", value_parser = parse_consistency)]
@@ -116,18 +120,21 @@ struct Del {
 }
 
 /// List the keys of the ring, in byte order
-///
-/// To read their values, use `muster ring get`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster ring list
   muster ring list cart/
+  muster ring list cart/ --with-values -o json
 
 Exits with 5 if the owners of some keys do not respond. Those keys may be missing from the list.")]
 struct List {
     /// List only keys that start with this prefix
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
+
+    /// Also show each key's latest value, and the time until it expires. Plain output has that time in milliseconds
+    #[arg(long)]
+    with_values: bool,
 }
 
 #[derive(Debug, Args)]
@@ -156,7 +163,8 @@ impl Ring {
         match self.action {
             Action::Owners { key } => print_owners(&ring, key, format).await,
             Action::Get(get) => get.run(&ring, format).await,
-            Action::List(List { prefix }) => print_keys(&ring, &prefix, format).await,
+            Action::List(List { prefix, with_values: false }) => print_keys(&ring, &prefix, format).await,
+            Action::List(List { prefix, with_values: true }) => print_keys_and_values(&ring, prefix, format).await,
             Action::Put(Put { key, value, content_type, ttl, options }) => {
                 let mut write = ring.put(&key, put::read_value_from_arg_or_stdin(value, "muster ring put")?);
                 if let Some(content_type) = content_type {
@@ -338,10 +346,10 @@ async fn print_keys(ring: &RingClient, prefix: &str, format: Format) -> Result<(
     loop {
         let page = ring.partial_keys(prefix, after.as_deref()).await?;
         is_complete &= page.complete;
-        for key in page.keys {
-            match format {
-                Format::Json => output::print_json(&serde_json::json!({ "key": key }))?,
-                Format::Plain | Format::Table => output::print_line(&output::escape_bytes(key.as_bytes()))?,
+        match format {
+            Format::Json => output::print_json_lines(page.keys.iter().map(|key| serde_json::json!({ "key": key })))?,
+            Format::Plain | Format::Table => {
+                output::print_lines(page.keys.iter().map(|key| output::escape_bytes(key.as_bytes())))?;
             }
         }
         after = page.next;
@@ -358,6 +366,36 @@ async fn print_keys(ring: &RingClient, prefix: &str, format: Format) -> Result<(
     Ok(())
 }
 
+async fn print_keys_and_values(ring: &RingClient, prefix: String, format: Format) -> Result<(), Failure> {
+    let mut next = Some(ring.list(prefix));
+    let mut first = true;
+    while let Some(request) = next {
+        let page = request.await.map_err(|error| Failure::from(error).with_context("the listing is incomplete"))?;
+        print_entries(&page.entries, format, first)?;
+        first &= page.entries.is_empty();
+        next = page.next;
+    }
+    Ok(())
+}
+
+/// Prints keys with their values and TTLs. A table gets its heading only if `first` is set.
+fn print_entries(entries: &[RingEntry], format: Format, first: bool) -> io::Result<()> {
+    let key = |entry: &RingEntry| output::escape_bytes(entry.key.as_bytes());
+    let value = |entry: &RingEntry| entry.value.clone().unwrap_or_default();
+    let ttl = |entry: &RingEntry| output::format_ttl(entry.ttl, format);
+    match format {
+        Format::Json => output::print_json_lines(entries.iter().map(RingEntryJson::from)),
+        Format::Plain => output::print_lines(
+            entries.iter().map(|entry| [key(entry), output::escape_bytes(&value(entry)), ttl(entry)].join("\t")),
+        ),
+        Format::Table => {
+            let row = |entry| [key(entry), ttl(entry), output::format_value_preview(&value(entry))].map(Cell::from);
+            let rows = Vec::from_iter(entries.iter().map(row));
+            output::print_table(["KEY", "TTL", "VALUE"], &rows, first && !rows.is_empty())
+        }
+    }
+}
+
 /// A value as JSON.
 #[derive(Serialize)]
 struct RingEntryJson<'a> {
@@ -368,6 +406,8 @@ struct RingEntryJson<'a> {
     deleted: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl_ms: Option<u128>,
     siblings: usize,
     context: &'a str,
 }
@@ -379,6 +419,7 @@ impl<'a> From<&'a RingEntry> for RingEntryJson<'a> {
             value: entry.value.clone().map(Value),
             deleted: entry.value.is_none(),
             content_type: entry.content_type.as_deref(),
+            ttl_ms: entry.ttl.map(|ttl| ttl.as_millis()),
             siblings: entry.siblings,
             context: entry.context.as_str(),
         }
@@ -387,13 +428,17 @@ impl<'a> From<&'a RingEntry> for RingEntryJson<'a> {
 
 impl Get {
     async fn run(self, ring: &RingClient, format: Format) -> Result<(), Failure> {
-        let get = ring.get(&self.key).consistency(self.consistency);
+        let mut get = ring.get(&self.key).consistency(self.consistency);
+        if self.with_ttl {
+            get = get.with_ttl();
+        }
         let entries = if self.siblings { get.siblings().await? } else { vec![get.await?] };
         let present = entries.iter().find_map(|entry| entry.value.as_ref());
         match present {
             // JSON output includes an absent key too, because its context is needed for the next write.
             _ if format == Format::Json => print_siblings(&entries, format)?,
             Some(_) if self.siblings => print_siblings(&entries, format)?,
+            Some(_) if self.with_ttl => print_entries(&entries, format, true)?,
             Some(value) => output::print_bytes(value)?,
             None => {}
         }

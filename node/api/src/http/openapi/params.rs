@@ -107,6 +107,15 @@ pub(crate) struct Time {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
+pub(crate) struct WithTtl {
+    /// Also return the time until each key expires. For keys with a TTL or a lease, this asks the leader, even in a local
+    /// read.
+    #[param(default = false)]
+    with_ttl: Option<bool>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
 pub(crate) struct Listing {
     /// List only keys with this prefix.
     #[param(default = "")]
@@ -145,6 +154,12 @@ pub(crate) struct RingListing {
     limit: Option<u64>,
     /// Return a page even if some slots have no quorum. Its `complete` is then `false`.
     partial: Option<bool>,
+    /// Also return the values and their TTLs, as `items`. A page then ends at about 2 MiB.
+    #[param(default = false)]
+    with_values: Option<bool>,
+    /// With `with_values=true`, return all concurrent values of each key.
+    #[param(inline)]
+    siblings: Option<AllSiblings>,
 }
 
 #[derive(IntoParams)]
@@ -163,6 +178,9 @@ pub(crate) struct RingRead {
     /// Return all values: as `multipart/mixed` if `Accept` prefers that, and otherwise as JSON.
     #[param(inline)]
     siblings: Option<AllSiblings>,
+    /// Also return the time until the latest value expires.
+    #[param(default = false)]
+    with_ttl: Option<bool>,
 }
 
 #[derive(IntoParams)]

@@ -99,6 +99,7 @@ fn headers() -> Vec<(&'static str, ObjectBuilder, &'static str)> {
         ),
         ("Muster-Key-Version", number(), "The number of writes since the key was created."),
         ("Muster-Lease", text(), "The lease of the key, if it has one."),
+        ("Muster-Ttl-Ms", number(), "With `with_ttl=true`, the milliseconds until the key expires, if it does."),
         ("Muster-Read-Revision", number(), "The revision that `revision` or `time` has chosen."),
         ("Muster-Oldest-Revision", number(), "The oldest revision that can be read."),
     ]

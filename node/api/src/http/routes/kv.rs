@@ -7,7 +7,7 @@ use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::Key;
-use muster_api::kv::{DeletePrefixResponse, DeleteResponse, PutResponse};
+use muster_api::kv::{DeletePrefixResponse, DeleteResponse, Item, PutResponse};
 use muster_api::session::WriteId;
 use muster_api::users::{Access, KeyspaceKind};
 use muster_store::model::{
@@ -45,6 +45,7 @@ const CONTENT_TYPE_OPTIONS: HeaderName = header::X_CONTENT_TYPE_OPTIONS;
             description = "A long poll: wait up to this long (1m at most) until the key differs from \
                 `If-None-Match`. Without that header, wait until it exists."),
         params::KeyPath, params::Conditions, params::Freshness, params::Timeout, params::Revision, params::Time,
+        params::WithTtl,
     ),
     responses(
         (status = 200,
@@ -52,7 +53,7 @@ const CONTENT_TYPE_OPTIONS: HeaderName = header::X_CONTENT_TYPE_OPTIONS;
             content((inline(Binary) = "application/octet-stream"), ("*/*")),
             headers(("ETag"), ("Muster-Create-Revision"), ("Muster-Revision"), ("Muster-Staleness-Ms"),
                 ("Muster-Leader"), ("X-Content-Type-Options"), ("Content-Security-Policy"), ("Muster-Key-Version"),
-                ("Muster-Lease"), ("Muster-Read-Revision"))),
+                ("Muster-Lease"), ("Muster-Ttl-Ms"), ("Muster-Read-Revision"))),
         (status = 304, description = "`If-None-Match` names the current revision.",
             headers(("ETag"), ("Muster-Create-Revision"), ("Muster-Revision"), ("Muster-Staleness-Ms"),
                 ("Muster-Leader"))),
@@ -69,6 +70,7 @@ pub(in crate::http) async fn get_key(
     let (mut revision, time) = query.take_revision_or_time()?;
     let freshness = query.take_read_freshness(revision)?;
     let wait = query.take_wait_duration("wait")?;
+    let with_ttl = query.take_bool("with_ttl")?;
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
     let conditions = condition::parse_read_preconditions(request.headers())?;
@@ -81,7 +83,7 @@ pub(in crate::http) async fn get_key(
     if let Some(time) = time {
         revision = Some(Box::pin(app.keyspace.find_revision_at_time(time, timeout)).await?);
     }
-    let reading = match (revision, wait) {
+    let mut reading = match (revision, wait) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("`wait` cannot be combined with `revision`")),
         (None, Some(wait)) => {
             let poll = long_poll_key(app, request, &key, &conditions, freshness, wait, timeout);
@@ -93,6 +95,10 @@ pub(in crate::http) async fn get_key(
             reading.map_err(|error| ApiError::failed_read(app, freshness, error))?
         }
     };
+    let mut ttl = None;
+    if with_ttl {
+        ttl = Box::pin(app.keyspace.fetch_key_ttl(key.as_bytes(), &mut reading, revision.is_none(), timeout)).await?;
+    }
     allow()?;
     let current = reading.data.as_ref().map(|found| found.modify_revision);
     let mut response = match (conditions.evaluate(current), &reading.data) {
@@ -105,6 +111,9 @@ pub(in crate::http) async fn get_key(
         }
         (PreconditionResult::Passed, Some(found)) => value_response(app, request, found)?,
     };
+    if let Some(ttl) = ttl {
+        response.headers_mut().insert(response::TTL_MS, (ttl.as_millis() as u64).into());
+    }
     if let Some(revision) = revision {
         response.headers_mut().insert(response::READ_REVISION, revision.into());
     }
@@ -267,7 +276,7 @@ pub(super) async fn delete_key(app: &AppState, request: &HttpRequest, raw_key: &
         ("delimiter" = Option<String>, Query,
             description = "List one level: keys that contain this text after `prefix` are replaced by their common \
                 prefix in `prefixes`. For `limit` and `start_after`, a common prefix counts as a key."),
-        params::Freshness, params::Timeout, params::Revision, params::Time, params::Listing,
+        params::Freshness, params::Timeout, params::Revision, params::Time, params::Listing, params::WithTtl,
     ),
     responses(
         (status = 200, body = muster_api::kv::Page,
@@ -279,6 +288,7 @@ pub(super) async fn delete_key(app: &AppState, request: &HttpRequest, raw_key: &
 pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let keys_only = query.take_bool("keys_only")?;
+    let with_ttl = query.take_bool("with_ttl")?;
     let delimiter = query.take_key("delimiter")?;
     let (revision, time) = query.take_revision_or_time()?;
     let mut wanted = PageQuery {
@@ -307,14 +317,27 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
     };
     let reading = reading.map_err(|error| ApiError::failed_read(app, freshness, error))?;
     drop(permit);
-    allow()?;
     let mut page = response::to_api_page(&reading.data, keys_only);
+    if with_ttl {
+        Box::pin(add_ttls(app, &mut page.items, timeout)).await?;
+    }
+    allow()?;
     page.prefixes = delimiter.map(|_| reading.data.prefixes.iter().cloned().map(Key::from).collect());
     let mut response = response::reserved_json(&page, &reservation)?;
     response::set_freshness_headers(response.headers_mut(), &reading);
     let oldest = app.keyspace.history_range().oldest_readable_revision();
     response.headers_mut().insert(response::OLDEST_REVISION, oldest.into());
     Ok(response)
+}
+
+/// Sets the remaining time of each item that has a lease.
+async fn add_ttls(app: &AppState, items: &mut [Item], timeout: Duration) -> Result<(), ApiError> {
+    let leases = items.iter().filter_map(|item| item.lease).collect();
+    let times = app.keyspace.fetch_lease_times(leases, Instant::now() + timeout).await?;
+    for item in items {
+        item.ttl_ms = item.lease.map(|id| times.get(&id).map_or(0, |time| time.remaining.as_millis() as u64));
+    }
+    Ok(())
 }
 
 /// Returns a wait permit if the read must wait for a revision that this node does not have yet. Such a read may wait

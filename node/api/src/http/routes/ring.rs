@@ -10,14 +10,15 @@ use bytes::Bytes;
 use muster_api::error::ErrorCode;
 use muster_api::kv::Value;
 use muster_api::lease::{MAX_TTL, MIN_TTL};
-use muster_api::ring::{RingKeys, RingWriteResponse, Sibling, Siblings};
+use muster_api::ring::{RingItem, RingKeys, RingWriteResponse, Sibling, Siblings};
 use muster_api::users::{Access, KeyspaceKind};
 use muster_api::{Key, header as muster};
 use muster_cluster::world;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::record::timestamp_to_millis;
-use muster_ring_core::{CausalContext, Metadata, Version};
-use muster_server::service::ring::{KeyPage, KeyState, REPLICATION_FACTOR, RingChange, RingRequest};
+use muster_ring_core::{CausalContext, Metadata, Record, Version};
+use muster_server::service::ring::{KeyPage, KeyState, PageRequest, REPLICATION_FACTOR, RingChange, RingRequest};
+use muster_store::disk::reservation::Reservation;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -29,6 +30,7 @@ use crate::http::error::ApiError;
 use crate::http::openapi::{params, responses::*};
 use crate::http::query::{Query, invalid_parameter};
 use crate::http::{authorize, body, caller, idempotency, response};
+use crate::reservation::{Encoding, ResponseReservation};
 
 const CONTEXT: HeaderName = HeaderName::from_static(muster::CONTEXT);
 const SIBLINGS: HeaderName = HeaderName::from_static(muster::SIBLINGS);
@@ -46,7 +48,7 @@ const LAYOUT: HeaderName = HeaderName::from_static(muster::LAYOUT);
                 for a delete.",
             content((inline(Binary) = "application/octet-stream"), (Siblings = "application/json"),
                 ("multipart/mixed"), ("*/*")),
-            headers(("Muster-Context"), ("Muster-Siblings"), ("Muster-Copies"), ("Muster-Layout"))),
+            headers(("Muster-Context"), ("Muster-Siblings"), ("Muster-Copies"), ("Muster-Layout"), ("Muster-Ttl-Ms"))),
         BadRequest, NotFound, TooLarge, Overloaded, Internal, Unavailable,
     ),
 ))]
@@ -57,11 +59,8 @@ pub(super) async fn get_ring_key(
 ) -> Result<HttpResponse, ApiError> {
     let key = parse_and_authorize_key(app, request, raw_key, Access::Read).await?;
     let mut query = Query::parse(request.query_string())?;
-    let wants_all = match query.take_text("siblings").as_deref() {
-        None => false,
-        Some("all") => true,
-        Some(other) => return Err(invalid_parameter("siblings", other, "the only valid value is `all`")),
-    };
+    let wants_all = take_wants_all_siblings(&mut query)?;
+    let with_ttl = query.take_bool("with_ttl")?;
     let (consistency, timeout) = take_consistency_and_timeout(&mut query)?;
     query.reject_unknown_parameters()?;
     reject_conditional_request(request)?;
@@ -71,8 +70,7 @@ pub(super) async fn get_ring_key(
     parse_and_authorize_key(app, request, raw_key, Access::Read).await?;
     let versions = found.record.versions();
     let latest = found.record.newest_live_version();
-    let is_shown = |version: &Version| wants_all || latest.is_some_and(|latest| latest.dot == version.dot);
-    let context = found.record.encode_client_context(&key, is_shown);
+    let context = encode_read_context(&key, &found.record, wants_all);
     let mut response = match latest {
         Some(_) if wants_all => {
             // Check the budget before copying and base64-encoding the values.
@@ -97,20 +95,43 @@ pub(super) async fn get_ring_key(
         _ => ApiError::no_such_key("/d", &key.into()).into_response(),
     };
     set_ring_headers(app, response.headers_mut(), &found, &context);
+    if with_ttl && let Some(ttl_ms) = latest.and_then(|latest| remaining_ttl_ms(latest, app.ring.now_timestamp())) {
+        response.headers_mut().insert(response::TTL_MS, ttl_ms.into());
+    }
     Ok(response)
 }
 
-fn build_json_siblings_response(versions: &[Version], context: String, now: u64) -> HttpResponse {
+/// Removes and parses the `siblings` parameter.
+fn take_wants_all_siblings(query: &mut Query<'_>) -> Result<bool, ApiError> {
+    match query.take_text("siblings").as_deref() {
+        None => Ok(false),
+        Some("all") => Ok(true),
+        Some(other) => Err(invalid_parameter("siblings", other, "the only valid value is `all`")),
+    }
+}
+
+/// Returns the context that covers what a read shows: all siblings, or only the latest value.
+fn encode_read_context(key: &[u8], record: &Record, shows_all: bool) -> String {
+    let latest = record.newest_live_version();
+    record.encode_client_context(key, |version| shows_all || latest.is_some_and(|latest| latest.dot == version.dot))
+}
+
+fn remaining_ttl_ms(version: &Version, now: u64) -> Option<u64> {
     // Rounding and the clocks of other nodes must not yield a TTL that a write would refuse.
-    let time_left =
-        |expires: u64| timestamp_to_millis(expires.saturating_sub(now)).clamp(1, MAX_TTL.as_millis() as u64);
-    let sibling = |version: &Version| Sibling {
+    Some(timestamp_to_millis(version.metadata.expires?.saturating_sub(now)).clamp(1, MAX_TTL.as_millis() as u64))
+}
+
+fn to_api_sibling(version: &Version, now: u64) -> Sibling {
+    Sibling {
         value: version.value.clone().map(Value),
         deleted: version.value.is_none(),
         content_type: version.metadata.content_type.clone(),
-        ttl_ms: version.metadata.expires.map(time_left),
-    };
-    response::ok_json(&Siblings { context, siblings: versions.iter().map(sibling).collect() })
+        ttl_ms: remaining_ttl_ms(version, now),
+    }
+}
+
+fn build_json_siblings_response(versions: &[Version], context: String, now: u64) -> HttpResponse {
+    response::ok_json(&Siblings { context, siblings: versions.iter().map(|it| to_api_sibling(it, now)).collect() })
 }
 
 /// Whether the client prefers `multipart/mixed` to JSON. `*/*` means JSON.
@@ -153,7 +174,7 @@ fn build_multipart_siblings_response(versions: &[Version]) -> HttpResponse {
     responses(
         (status = 200, body = RingKeys,
             description = "One page of keys that have a value, in byte order."),
-        BadRequest, Overloaded, Unavailable,
+        BadRequest, TooLarge, Overloaded, Unavailable,
     ),
 ))]
 pub(super) async fn list_ring_keys(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
@@ -165,10 +186,18 @@ pub(super) async fn list_ring_keys(app: &AppState, request: &HttpRequest) -> Res
     authorize(app, request, allow).await?;
     let after = query.take_ring_key("start_after")?.map(Bytes::from);
     let allows_partial = query.take_bool("partial")?;
+    let with_values = query.take_bool("with_values")?;
+    let wants_all = take_wants_all_siblings(&mut query)?;
     query.reject_unknown_parameters()?;
-    let KeyPage { keys, next, slots_without_quorum: missing } =
-        app.ring_queue.list(limit, app.ring.list_keys(prefix.clone(), after, limit)).await?;
+    if wants_all && !with_values {
+        return Err(ApiError::bad_request("`siblings=all` needs `with_values=true`"));
+    }
+    let wanted = PageRequest { prefix: prefix.clone(), after, limit, with_values };
+    let page = app.ring_queue.list(&app.ring, wanted, app.limits.value_size).await?;
     allow()?;
+    let reservation = ResponseReservation::new(app, request.peer_addr(), Encoding::Json);
+    reservation.reserve(page.size())?;
+    let KeyPage { keys, next, slots_without_quorum: missing } = page;
     if !missing.is_empty() && !allows_partial {
         let message = format!(
             "too few owners of {} of the ring's slots responded, so the listing could omit keys or include deleted \
@@ -177,14 +206,33 @@ pub(super) async fn list_ring_keys(app: &AppState, request: &HttpRequest) -> Res
         );
         return Err(ApiError::new(ErrorCode::TooFewCopies, message));
     }
-    let text = |key: Bytes| String::from_utf8_lossy(&key).into_owned();
-    let response = response::ok_json(&RingKeys {
-        keys: keys.into_iter().map(text).collect(),
-        next: next.map(text),
+    let now = app.ring.now_timestamp();
+    let items = keys.iter().filter_map(|(key, record)| to_api_item(key, record.as_ref()?, wants_all, now));
+    let text = |key: &Bytes| String::from_utf8_lossy(key).into_owned();
+    let page = RingKeys {
+        keys: keys.iter().map(|(key, _)| text(key)).collect(),
+        items: with_values.then(|| items.collect()),
+        next: next.as_ref().map(text),
         complete: missing.is_empty(),
         missing_slots: missing.into_iter().collect(),
-    });
-    Ok(response::charge_to_memory_budget(response, request, &app.response_budget)?)
+    };
+    Ok(response::reserved_json(&page, &reservation)?)
+}
+
+/// Converts a record to an item of a listing. Returns `None` if it has no value.
+fn to_api_item(key: &[u8], record: &Record, shows_all: bool, now: u64) -> Option<RingItem> {
+    let latest = record.newest_live_version()?;
+    let Sibling { value, content_type, ttl_ms, .. } = to_api_sibling(latest, now);
+    let others = record.versions().iter().filter(|version| shows_all && version.dot != latest.dot);
+    Some(RingItem {
+        key: String::from_utf8_lossy(key).into_owned(),
+        value,
+        content_type,
+        ttl_ms,
+        context: encode_read_context(key, record, shows_all),
+        siblings: record.versions().len(),
+        others: others.map(|version| to_api_sibling(version, now)).collect(),
+    })
 }
 
 /// Parses the key in a path and checks that the client may access it.

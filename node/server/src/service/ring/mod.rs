@@ -29,7 +29,7 @@ mod wire;
 
 use std::time::Duration;
 
-pub use requests::list::KeyPage;
+pub use requests::list::{KeyPage, PageRequest};
 pub(crate) use requests::scan::RingScan;
 pub use service::Ring;
 pub(crate) use service::{RingFingerprint, RunningRing};

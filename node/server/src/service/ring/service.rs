@@ -30,7 +30,7 @@ use super::background::planner::Planner;
 use super::background::repairer::Repairer;
 use super::metrics::RingMetrics;
 use super::requests::coordinator::Coordinator;
-use super::requests::list::{self, KeyPage};
+use super::requests::list::{self, KeyPage, PageRequest};
 use super::requests::scan::{self, RingScan};
 use super::requests::tokens::TokenCache;
 use super::shared::RingShared;
@@ -214,11 +214,12 @@ impl Ring {
     }
 
     /// Lists keys, see `list::list_keys`.
-    pub async fn list_keys(&self, prefix: Bytes, after: Option<Bytes>, limit: usize) -> Result<KeyPage, RingError> {
+    pub async fn list_keys(&self, request: PageRequest) -> Result<KeyPage, RingError> {
         let _phase = trace::enter_phase(Phase::RingOwners);
+        self.wait_for_clock_check(CALL_TIMEOUT).await;
         self.check_may_serve()?;
         self.planner.fetch_layout_if_unknown().await?;
-        Ok(list::list_keys(&self.shared, &self.coordinator, prefix, after, limit).await)
+        Ok(list::list_keys(&self.shared, &self.coordinator, request).await)
     }
 
     /// Starts a scan of all records. Unless `allow_stale` is set, fails immediately if a slot is known to lack a
@@ -302,7 +303,7 @@ impl Ring {
             RingCall::Versions { range, digest } => self.repairer.handle_versions_request(range, digest).await,
             RingCall::StoredMember => self.shared.replica.handle_stored_member_request(),
             RingCall::Token => self.shared.replica.handle_token_request().await,
-            RingCall::Keys(query) => list::handle_keys_request(&self.shared, query).await,
+            RingCall::Keys(query) => list::handle_keys_request(&self.shared, &self.coordinator, query).await,
             RingCall::Report { settled } => self.planner.build_progress_report(settled).await.map(RingResponse::Report),
             RingCall::ProposeHorizon { version, timestamp } => {
                 self.shared.replica.handle_horizon_proposal(version, timestamp).await

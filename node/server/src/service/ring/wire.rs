@@ -79,6 +79,9 @@ pub(crate) struct KeysQuery {
     pub(super) prefix: Bytes,
     pub(super) after: Option<Bytes>,
     pub(super) limit: usize,
+    /// How many bytes of records the caller wants with the keys, or 0 for none. Release 5.0 sends none.
+    #[serde(deserialize_with = "muster_replication::appended::or_default")]
+    pub(super) record_bytes: usize,
 }
 
 /// A client's request.
@@ -160,6 +163,9 @@ pub(crate) enum RingResponse {
         keys: Vec<Bytes>,
         more: bool,
         moved: Vec<usize>,
+        /// The records of the first keys.
+        #[serde(deserialize_with = "muster_replication::appended::or_default")]
+        records: Vec<Record>,
     },
     Report(Report),
     Done(Result<KeyState, RingError>),

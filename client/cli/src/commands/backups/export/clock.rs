@@ -1,6 +1,6 @@
 //! The cluster's wall-clock time, by which exports and imports convert between TTLs and expiry times.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use muster_client::{Client, Error};
 
@@ -21,11 +21,6 @@ impl ClusterClock {
 
     /// Returns the cluster's current time in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(self) -> u64 {
-        self.unix_ms_after(Duration::ZERO)
-    }
-
-    /// Returns the time `ttl` from now, in milliseconds since the Unix epoch.
-    pub(crate) fn unix_ms_after(self, ttl: Duration) -> u64 {
-        self.time_ms.saturating_add((self.read_at.elapsed() + ttl).as_millis() as u64)
+        self.time_ms.saturating_add(self.read_at.elapsed().as_millis() as u64)
     }
 }

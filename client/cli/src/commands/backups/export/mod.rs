@@ -3,7 +3,6 @@
 pub(crate) mod clock;
 pub(crate) mod lines;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, IsTerminal, Stdout};
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use lines::{ExportedValue, KeyLine, LineWriter};
 use muster_client::api::Key;
 use muster_client::api::kv::{MAX_PAGE, Value};
-use muster_client::api::lease::{LeaseId, lock_of};
+use muster_client::api::lease::lock_of;
 use muster_client::api::users::KeyspaceKind;
 use muster_client::{Client, Consistency, Entry, Error, RingEntry};
 use muster_common::progress::Progress;
@@ -57,7 +56,7 @@ impl Export {
             return Err(Failure::new(Status::Usage, message));
         }
         let mut file = LineWriter::new(
-            BufWriter::new(io::stdout()),
+            BufWriter::with_capacity(output::BUFFER_BYTES, io::stdout()),
             if self.ring { KeyspaceKind::Ring } else { KeyspaceKind::Kv },
         )?;
         let mut skipped = 0;
@@ -78,13 +77,15 @@ impl Export {
     async fn export_kv_keys(&self, client: &Client, file: &mut Output) -> Result<usize, Failure> {
         let mut skipped = 0;
         let clock = ClusterClock::fetch(client).await?;
-        let mut list = client.list(&self.prefix).consistency(Consistency::Linearizable).page_size(MAX_PAGE);
-        if let Some(revision) = self.as_of.resolve_revision(client).await? {
+        let mut list = client.list(&self.prefix).consistency(Consistency::Linearizable).page_size(MAX_PAGE).with_ttl();
+        let revision = self.as_of.resolve_revision(client).await?;
+        if let Some(revision) = revision {
             list = list.revision(revision);
         }
         let mut pages = list.await?;
         let mut progress = Progress::for_keys("exporting", None);
         while let Some(mut page) = pages.next_page().await? {
+            let now_ms = clock.now_ms();
             progress.advance(page.len());
             // Skip lock keys, because no client could release an imported lock.
             for lock in page.extract_if(.., |entry| lock_of(entry.key.as_bytes(), entry.lease).is_some()) {
@@ -95,13 +96,12 @@ impl Export {
                 ));
                 skipped += 1;
             }
-            let leases: BTreeSet<LeaseId> = page.iter().filter_map(|entry| entry.lease).collect();
-            let ends =
-                stream::iter(leases).map(|lease| fetch_lease_expiry(client, lease, clock)).buffered(MAX_CONCURRENT);
-            let ends: BTreeMap<LeaseId, u64> = ends.try_collect().await?;
-            for Entry { key, value, content_type, lease, .. } in page {
+            if revision.is_none() {
+                replace_ended_ttls(client, &mut page).await?;
+            }
+            for Entry { key, value, content_type, ttl, .. } in page {
                 let latest =
-                    ExportedValue { value: Some(Value(value)), content_type, expires_ms: lease.map(|id| ends[&id]) };
+                    ExportedValue { value: Some(Value(value)), content_type, expires_ms: expiry_ms(now_ms, ttl) };
                 file.write_key(&KeyLine { key, latest, siblings: Vec::new() })?;
             }
         }
@@ -112,41 +112,45 @@ impl Export {
         let prefix = self.prefix.to_str().map_err(Error::from)?;
         let mut progress = Progress::for_keys("exporting", None);
         let clock = ClusterClock::fetch(client).await?;
-        let mut after = None;
-        loop {
-            let page = client.ring().keys(prefix, after.as_deref()).await;
-            let page = page.map_err(|error| Failure::from(error).with_context("the export is incomplete"))?;
-            let mut reads =
-                stream::iter(page.keys).map(|key| client.ring().get(key).siblings()).buffered(MAX_CONCURRENT);
-            while let Some(siblings) = reads.try_next().await? {
-                if let Some(line) = line_from_siblings(siblings, clock) {
+        let mut next = Some(client.ring().list(prefix).siblings());
+        while let Some(request) = next {
+            let page = request.await.map_err(|error| Failure::from(error).with_context("the export is incomplete"))?;
+            let now_ms = clock.now_ms();
+            for siblings in page.entries.chunk_by(|one, other| one.key == other.key) {
+                if let Some(line) = line_from_siblings(siblings, now_ms) {
                     file.write_key(&line)?;
                 }
                 progress.advance(1);
             }
-            after = page.next;
-            if after.is_none() {
-                return Ok(());
-            }
+            next = page.next;
         }
+        Ok(())
     }
 }
 
-/// Returns when a lease will expire unless it is renewed.
-async fn fetch_lease_expiry(client: &Client, lease: LeaseId, clock: ClusterClock) -> Result<(LeaseId, u64), Error> {
-    let remaining_ms = client.lease_info(lease, None).await?.map_or(0, |info| info.remaining_ms);
-    Ok((lease, clock.unix_ms_after(Duration::from_millis(remaining_ms))))
+/// Gives each key whose lease has ended since the export's revision the TTL that it has now, if it still exists. A write
+/// replaces a key's TTL, so an import would otherwise drop every session that was refreshed during the export.
+async fn replace_ended_ttls(client: &Client, page: &mut [Entry]) -> Result<(), Error> {
+    let ended = page.iter_mut().filter(|entry| entry.ttl == Some(Duration::ZERO));
+    let reads = stream::iter(ended).map(async |entry| {
+        if let Some(current) = client.get(&entry.key).consistency(Consistency::Linearizable).with_ttl().await? {
+            entry.ttl = current.ttl;
+        }
+        Ok(())
+    });
+    reads.buffer_unordered(MAX_CONCURRENT).try_collect().await
 }
 
-/// Converts the siblings of a ring key into an export line. Returns `None` if the key was deleted after it was listed.
-fn line_from_siblings(mut latest_first: Vec<RingEntry>, clock: ClusterClock) -> Option<KeyLine> {
-    latest_first.retain(|entry| entry.value.is_some());
-    let key = Key::from(&latest_first.first()?.key);
-    let content = |RingEntry { value, content_type, ttl, .. }| ExportedValue {
-        value: value.map(Value),
-        content_type,
-        expires_ms: ttl.map(|ttl| clock.unix_ms_after(ttl)),
+fn expiry_ms(now_ms: u64, ttl: Option<Duration>) -> Option<u64> {
+    ttl.map(|ttl| now_ms.saturating_add(ttl.as_millis() as u64))
+}
+
+/// Converts the siblings of a ring key into an export line. Returns `None` if they are all deletes.
+fn line_from_siblings(latest_first: &[RingEntry], now_ms: u64) -> Option<KeyLine> {
+    let content = |entry: &RingEntry| {
+        let (content_type, expires_ms) = (entry.content_type.clone(), expiry_ms(now_ms, entry.ttl));
+        Some(ExportedValue { value: Some(Value(entry.value.clone()?)), content_type, expires_ms })
     };
-    let mut siblings: Vec<ExportedValue> = latest_first.into_iter().rev().map(content).collect();
-    Some(KeyLine { key, latest: siblings.pop()?, siblings })
+    let mut siblings: Vec<ExportedValue> = latest_first.iter().rev().filter_map(content).collect();
+    Some(KeyLine { key: Key::from(&latest_first.first()?.key), latest: siblings.pop()?, siblings })
 }

@@ -20,7 +20,7 @@ use muster_ring_core::{Attempt, DedupToken, Layout, NodeNumber, Operation, Slot,
 use muster_store::error::StateError;
 use muster_store::memory;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
@@ -135,6 +135,11 @@ impl Coordinator {
         }
         self.metrics.count_request(&result);
         result
+    }
+
+    /// Waits until the budget for records has room for `bytes`, and holds them until the result is dropped.
+    pub(super) async fn reserve_record_memory(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+        self.record_budget.acquire_many(bytes.min(memory::RING_READS.bytes()) as u32).await.ok()
     }
 
     /// Sends a request to the owners of its key, one at a time, until an owner succeeds or the request runs out of
@@ -358,7 +363,7 @@ impl Coordinator {
             .map_err(|error| RingError::NotReady(format!("{}: {error}", self.shared.view.name(self.shared.me))))?;
 
         // Bound the memory that concurrent requests for large records can use.
-        let permit = self.record_budget.acquire_many(bytes.min(memory::RING_READS.bytes()) as u32);
+        let permit = self.reserve_record_memory(bytes);
         let _permit =
             timeout_at(deadline, permit).await.map_err(|_| step_timeout_error("waiting for memory for the record"))?;
         // Serialize writes to the key. Otherwise a write could supersede a concurrent write that it has not seen.
