@@ -96,3 +96,17 @@ def test_only_local_reads_and_caches_work_without_a_quorum(servers: Servers) -> 
         assert [entry.key for entry in listing] == list(cache.snapshot()) == ["a", "b"]
         assert len(list(client.history("b", consistency="local"))) == 1
         assert min(stale.staleness or 0, listing.staleness or 0) > 2
+
+
+def test_reads_return_the_remaining_ttl_on_request(client: Client, key: str) -> None:
+    client.put(key + "/a", "a", ttl=3600)
+    client.put(key + "/b", "b")
+    client.ring.put(key, "c", ttl=3600)
+    expiring, lasting = client.list(key + "/", with_ttl=True)
+    for entry in (expiring, client.get(key + "/a", with_ttl=True), client.ring.get(key, with_ttl=True)):
+        assert entry is not None
+        assert entry.ttl is not None
+        assert 3000 < entry.ttl <= 3600
+    for entry in (lasting, client.get(key + "/a"), client.ring.get(key)):
+        assert entry is not None
+        assert entry.ttl is None

@@ -36,6 +36,7 @@ class Entry:
         modify_revision: The revision that last wrote the key. Pass it as `if_revision` for a compare-and-swap.
         version: The number of writes since the key was created, starting at 1.
         lease: The id of the lease that the key is attached to.
+        ttl: The seconds until the key expires. Only a read with `with_ttl` fills it in.
         is_prefix: Whether this is a common prefix in a listing with `delimiter`. It has no value, and 0 as revisions.
         staleness: The most seconds by which the result of `get` may lag behind the leader, or `None` if that is
             unknown. For the entries of a listing, see the listing's `staleness`.
@@ -48,6 +49,7 @@ class Entry:
     modify_revision: int
     version: int
     lease: str | None
+    ttl: float | None = field(default=None, compare=False)
     is_prefix: bool = False
     staleness: float | None = field(default=None, compare=False)
 
@@ -195,7 +197,7 @@ class RingEntry:
         key: The key.
         value: The value.
         content_type: The media type of the value.
-        ttl: The seconds until the value expires. Only `siblings` fills it in.
+        ttl: The seconds until the value expires. `get` fills it in only with `with_ttl`.
         siblings: How many values the key has, including deletes. It is above 1 only after concurrent writes.
         context: Identifies the values that the read returned. A write with this context replaces them and no others.
     """

@@ -64,6 +64,7 @@ def entry_from_json(item: Json) -> Entry:
         modify_revision=int(item["modify_revision"]),
         version=int(item["version"]),
         lease=item.get("lease"),
+        ttl=item["ttl_ms"] / 1000 if "ttl_ms" in item else None,
     )
 
 

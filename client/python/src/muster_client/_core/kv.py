@@ -12,6 +12,7 @@ MAX_IDEMPOTENCY_KEY = 128
 def get(
     key: Key,
     *,
+    with_ttl: bool = False,
     revision: int | None = None,
     consistency: ReadConsistency | None = None,
     max_staleness: Duration | None = None,
@@ -22,6 +23,7 @@ def get(
 
     Args:
         key: The key, 1 to 1,024 bytes.
+        with_ttl: Also returns the seconds until the key expires. If it does, this needs the leader.
         revision: Reads the key as it was at this revision.
         consistency: A `"linearizable"` read sees every acknowledged write. A `"local"` read needs no quorum, but may
             miss writes that this client has not yet seen. The default is local with `revision`, `max_staleness` or
@@ -47,12 +49,13 @@ def get(
             modify_revision=response.etag,
             version=response.header_number("muster-key-version") or 0,
             lease=response.headers.get("muster-lease"),
+            ttl=response.ttl if with_ttl else None,
             staleness=response.staleness,
         )
 
     return Request(
         path=f"/kv/{arguments.quote_key(key)}",
-        query=freshness_query(revision, consistency, max_staleness, min_revision),
+        query={"with_ttl": with_ttl, **freshness_query(revision, consistency, max_staleness, min_revision)},
         timeout=optional_timeout(timeout),
         decode=decode,
     )

@@ -165,6 +165,12 @@ class Response:
         milliseconds = self.header_number("muster-staleness-ms")
         return None if milliseconds is None else milliseconds / 1000
 
+    @property
+    def ttl(self) -> float | None:
+        """The seconds until the key expires, if it does and the request has `with_ttl`."""
+        milliseconds = self.header_number("muster-ttl-ms")
+        return None if milliseconds is None else milliseconds / 1000
+
     def header_number(self, name: str) -> int | None:
         """Returns a header as a number, if it is one."""
         text = self.headers.get(name, "")

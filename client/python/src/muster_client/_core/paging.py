@@ -35,6 +35,7 @@ def list_prefix(
     delimiter: Key | None = None,
     start_after: Key | None = None,
     keys_only: bool = False,
+    with_ttl: bool = False,
     revision: int | None = None,
     consistency: ReadConsistency | None = None,
     max_staleness: Duration | None = None,
@@ -52,6 +53,8 @@ def list_prefix(
             their common prefix, which has `is_prefix` set.
         start_after: Starts after this key.
         keys_only: Leaves the values empty.
+        with_ttl: As for `get`. An entry's `ttl` is 0 if it has ended since the listing's revision, which also happens
+            when the key is overwritten.
         revision: Lists the keys as they were at this revision.
         consistency: As for `get`.
         max_staleness: As for `get`.
@@ -63,6 +66,7 @@ def list_prefix(
         "prefix": arguments.encode_prefix(prefix) or None,
         "delimiter": None if delimiter is None else arguments.encode_prefix(delimiter),
         "keys_only": keys_only,
+        "with_ttl": with_ttl,
         "limit": arguments.check_integer("page_size", page_size, 1, MAX_PAGE_SIZE),
     }
     freshness = freshness_query(revision, consistency, max_staleness, min_revision)

@@ -11,18 +11,21 @@ from .messages import Kind, Request, Response
 MAX_CONTEXT = 64 << 10
 
 
-def get(key: str, *, consistency: Consistency = "quorum", timeout: Duration | None = None) -> Request[RingEntry | None]:
+def get(
+    key: str, *, with_ttl: bool = False, consistency: Consistency = "quorum", timeout: Duration | None = None
+) -> Request[RingEntry | None]:
     """Reads the latest value of a key, and returns `None` if it is absent.
 
     If there are concurrent values, a write with the entry's context keeps the others. `siblings` returns them all.
 
     Args:
         key: The key, 1 to 1,024 bytes of UTF-8.
+        with_ttl: Also returns the seconds until the value expires.
         consistency: How many owners must respond. A quorum read sees every acknowledged quorum write.
     """
     return Request(
         path=_key_path(key),
-        query={"consistency": _check_consistency(consistency)},
+        query={"consistency": _check_consistency(consistency), "with_ttl": with_ttl},
         timeout=optional_timeout(timeout),
         decode=lambda response: _decode_entry(key, response) if response.is_success else None,
     )
@@ -111,7 +114,7 @@ def _decode_entry(key: str, response: Response) -> RingEntry:
         key=key,
         value=response.body,
         content_type=codec.normalize_content_type(response.headers.get("content-type")),
-        ttl=None,
+        ttl=response.ttl,
         siblings=response.header_number("muster-siblings") or 1,
         context=response.headers["muster-context"],
     )
