@@ -7,6 +7,7 @@ use std::time::Duration;
 use muster_client::Client;
 use muster_e2e::cluster::{SOON, own_loopback};
 use muster_e2e::directory::copy;
+use muster_e2e::http::Response;
 use muster_e2e::{Cluster, Load, Plan, eventually};
 use serde_json::json;
 use uuid::Uuid;
@@ -257,10 +258,10 @@ async fn a_new_node_gets_a_long_log_as_a_snapshot_with_the_history() {
         http.put(cluster.nodes[0].url("/kv/key"), value.clone()).ok().await;
         let new = cluster.add(&["--replica"]);
         cluster.nodes[new].start().await;
-        cluster.ready_all().await;
 
         let new = &cluster.nodes[new];
-        assert_eq!(http.get(new.url("/kv/key")).ok().await.text(), value);
+        let read = async || http.get(new.url("/kv/key")).send().await.ok().filter(Response::is_ok);
+        assert_eq!(eventually("the new node has the data", SOON, read).await.text(), value);
         assert_eq!(http.get(new.url("/kv/key")).query("revision", old).ok().await.text(), "old");
         // The log continues after the snapshot.
         http.put(new.url("/kv/later"), "1").ok().await;

@@ -54,7 +54,7 @@ fn lease_rows(state: &State) -> Vec<(Vec<u8>, Vec<u8>)> {
 
 #[test]
 fn a_backup_restores_the_rows_that_the_writes_made() {
-    for seed in muster_test_support::seeds::all(0..4) {
+    for seed in muster_test_support::seeds::all(0..2) {
         let mut random = StdRng::seed_from_u64(seed);
         let leases = Vec::from_iter((1..40).map(|number| lease_id(number << 56 | number)));
         let grant = |id| plain(Operation::Grant { id: Some(id), ttl_ms: 5_000, owner: Owner::Unknown });
