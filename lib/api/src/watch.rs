@@ -1,4 +1,4 @@
-//! Changes of keys: `/watch` and `/history/{key}`.
+//! Changes of keys: `/watch` and `/history`.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -96,4 +96,16 @@ pub struct History {
     /// The `revision` of the next page; `null` if the history has no older change.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<u64>,
+}
+
+/// Response to `GET /history`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct PrefixHistory {
+    /// The changes of the keys, newest first. A page may be short, or even empty, although more follow.
+    pub events: Vec<Event>,
+    /// The `before` of the next page; `null` once the start of the history is reached.
+    #[cfg_attr(feature = "openapi", schema(required))]
+    pub next: Option<String>,
 }

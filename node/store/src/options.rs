@@ -88,11 +88,12 @@ pub struct Thresholds {
     /// The pause between two collections of values, as a multiple of the time that the last search for live values
     /// took. The pause is skipped if space is needed.
     pub(crate) collection_pause_factor: u32,
-    /// The target size of a segment of the history. A watch that starts in the past reads half a segment on average before its first
-    /// event, and a compaction may leave up to one segment of old events.
+    /// The target size of a segment of the history. A compaction may leave up to one segment of old events.
     pub(crate) history_segment_bytes: u64,
     /// The number of bytes to read from the event log at a time. A watch with a stalled client keeps this much in memory.
     pub(crate) event_batch_bytes: usize,
+    /// The size of the first read for one event. Nearly all events fit, and a longer one needs more reads.
+    pub(crate) event_read_bytes: u64,
     /// A batch of the applier that is larger than this is committed before the next entry, to bound memory use.
     pub(crate) batch_bytes: usize,
     /// A delete continues in bulk after this many keys. For fewer, the extra flush would cost more than it saves.
@@ -139,6 +140,7 @@ impl Thresholds {
         collection_pause_factor: 50,
         history_segment_bytes: 4 << 20,
         event_batch_bytes: 128 << 10,
+        event_read_bytes: 4 << 10,
         batch_bytes: 1 << 20,
         bulk_delete_keys: 8_192,
         bulk_part_bytes: memory::BULK_DELETE_PART.unscaled,
@@ -159,6 +161,7 @@ impl Thresholds {
         value_file_bytes: 8 << 10,
         collection_pause_factor: 0,
         history_segment_bytes: 16 << 10,
+        event_read_bytes: 256,
         bulk_delete_keys: 2,
         sort_buffer_bytes: 128,
         rows_per_lookup: 1,
@@ -183,6 +186,7 @@ impl Thresholds {
         collection_pause_factor: 0,
         history_segment_bytes: 16 << 10,
         event_batch_bytes: 256,
+        event_read_bytes: 256,
         batch_bytes: 256,
         bulk_delete_keys: 2,
         bulk_part_bytes: 4 << 10,

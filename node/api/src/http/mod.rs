@@ -97,7 +97,7 @@ fn confirmation_timeout(request: &HttpRequest) -> Option<Duration> {
     use Route::*;
     let is_local = is_read_request(request)
         && match Route::match_path(request.uri().path())?.0 {
-            Key | Keys | History => Query::parse(request.query_string())
+            Key | Keys | History | PrefixHistory => Query::parse(request.query_string())
                 .and_then(|mut query| query.take_freshness(Consistency::Linearizable))
                 .is_ok_and(|freshness| freshness == Freshness::default()),
             RingKey | RingKeys | Watch | RevisionAt | Leases | Lease | Lock | Check | Backup => false,

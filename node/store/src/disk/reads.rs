@@ -45,7 +45,7 @@ type QueuedRead<T> = (Vec<u8>, oneshot::Sender<(Result<T, ReadError>, Option<Fai
 /// Schedules the disk reads of one keyspace on a limited number of blocking threads.
 #[derive(Debug)]
 pub struct DiskReads<S: DiskReadable> {
-    state: Arc<S>,
+    pub(crate) state: Arc<S>,
     pub(crate) scans: FairSemaphore,
     pub(crate) batches: FairSemaphore,
     /// The point reads that [`Self::get`] has queued for the next batch.

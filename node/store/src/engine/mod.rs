@@ -29,6 +29,7 @@ mod scan;
 mod snapshot;
 mod sorted_rows;
 mod sorter;
+mod table_cache;
 mod verify;
 mod view;
 
@@ -52,6 +53,8 @@ pub(crate) use self::scan::RowIter;
 pub(crate) use self::snapshot::Snapshot;
 pub(crate) use self::sorted_rows::{BulkRows, SortedRows};
 pub(crate) use self::sorter::RowSorter;
+pub(crate) use self::table_cache::TableAccess;
+use self::table_cache::TableCache;
 pub(crate) use self::verify::TableCheck;
 use self::view::{Tables, View};
 use crate::corruption::CorruptionMarks;
@@ -67,6 +70,8 @@ use crate::values::ValueLog;
 /// The block cache gets `--cache-size` divided by this number, and the row cache gets the rest. The block cache serves
 /// scans, and reads that miss the row cache.
 const BLOCK_CACHE_DIVISOR: u64 = 8;
+/// The same for the [table cache](table_cache). Only `/kv` fills it, and takes its size from the row cache.
+pub(crate) const TABLE_CACHE_DIVISOR: u64 = 16;
 
 /// The rows to change. `None` removes a row.
 pub(crate) type Rows = BTreeMap<Vec<u8>, Option<Bytes>>;
@@ -144,6 +149,7 @@ impl Engine {
             throttle: pace,
             events,
             values: ValueLog::new(&dir.join("values"), marks.clone(), thresholds),
+            table_cache: TableCache::new(cache_bytes / TABLE_CACHE_DIVISOR),
             corruption_marks: marks,
             status: Mutex::new(status),
             changed: Condvar::new(),
@@ -221,10 +227,20 @@ impl Engine {
 
     /// Returns a snapshot of all batches committed so far. Does not touch the disk.
     pub(crate) fn snapshot(&self) -> Snapshot {
+        self.snapshot_with(TableAccess::Direct)
+    }
+
+    /// Like [`Self::snapshot`], with a choice of how it reads the tables.
+    pub(crate) fn snapshot_with(&self, access: TableAccess) -> Snapshot {
         // Capture the view and the value files under one lock. Otherwise a flush could finish in between, and the
         // garbage collector could free a value that the view refers to.
         let status = self.shared.status.lock();
-        Snapshot { view: status.view.clone(), values: self.value_log().view(), shared: self.shared.clone() }
+        let mut view = status.view.clone();
+        if access == TableAccess::CacheOnly {
+            // Whoever drops a replaced table last deletes its file, which blocks.
+            view.tables = Arc::new(view.tables.without_files());
+        }
+        Snapshot { view, access, values: self.value_log().view(), shared: self.shared.clone() }
     }
 
     /// Returns a snapshot of only the batches that have been flushed.

@@ -10,19 +10,27 @@ use lsm_tree::Slice;
 use super::background::EngineShared;
 use super::dead_ranges::next_row_name;
 use super::memtable::Memtable;
+use super::table_cache::TableAccess;
 use super::view::{Range, RawTableRows, View};
 use crate::error::StateError;
+use crate::model::ReadError;
+
+/// The most rows that a scan returns if it may not block. Other requests are waiting for its thread.
+const MAX_ROWS_WITHOUT_BLOCKING: usize = 128;
 
 /// An iterator over the names and values of rows. A row in a memtable shadows the same row in a table.
 pub(crate) struct RowIter {
     memory: Peekable<MemoryRows>,
     tables: Peekable<TableRows>,
+    /// The scan fails once this is 0.
+    rows_left: usize,
 }
 
 impl RowIter {
-    pub(super) fn new(shared: Arc<EngineShared>, view: View, range: Range) -> Self {
+    pub(super) fn new(shared: Arc<EngineShared>, view: View, access: TableAccess, range: Range) -> Self {
         let memory = MemoryRows { memtable: view.memtable.clone(), sealed: view.sealed.clone(), range: range.clone() };
-        Self { memory: memory.peekable(), tables: TableRows::new(shared, view, range).peekable() }
+        let rows_left = if access == TableAccess::CacheOnly { MAX_ROWS_WITHOUT_BLOCKING } else { usize::MAX };
+        Self { memory: memory.peekable(), tables: TableRows::new(shared, view, access, range).peekable(), rows_left }
     }
 }
 
@@ -30,6 +38,10 @@ impl Iterator for RowIter {
     type Item = Result<(Slice, Slice), StateError>;
 
     fn next(&mut self) -> Option<Self::Item> {
+        self.rows_left = self.rows_left.checked_sub(1)?;
+        if self.rows_left == 0 {
+            return Some(Err(StateError::Read(ReadError::Interrupted)));
+        }
         let order = match (self.memory.peek(), self.tables.peek()) {
             (None, _) | (_, Some(Err(_))) => Ordering::Greater,
             (Some(_), None) => Ordering::Less,
@@ -76,6 +88,7 @@ impl Iterator for MemoryRows {
 struct TableRows {
     shared: Arc<EngineShared>,
     view: View,
+    access: TableAccess,
     /// The part of the scan's range that follows the last returned row.
     range: Range,
     rows: RawTableRows,
@@ -85,11 +98,11 @@ struct TableRows {
 }
 
 impl TableRows {
-    fn new(shared: Arc<EngineShared>, view: View, range: Range) -> Self {
+    fn new(shared: Arc<EngineShared>, view: View, access: TableAccess, range: Range) -> Self {
         let start = first_row_name(&range);
         let start = view.dead_ranges.find_end(&start).cloned().unwrap_or(start);
-        let rows = view.tables.scan(start.clone(), range.1.clone());
-        Self { shared, view, range, rows, next_tombstone: Some(start) }
+        let rows = shared.table_cache.scan(&view.tables, access, start.clone(), range.1.clone());
+        Self { shared, view, access, range, rows, next_tombstone: Some(start) }
     }
 
     fn read_next_row(&mut self) -> lsm_tree::Result<Option<(Slice, Slice)>> {
@@ -108,7 +121,8 @@ impl TableRows {
             if deleted.is_multiple_of(rows_per_seek)
                 && let Some(end) = self.view.dead_ranges.find_end(&row.key.user_key)
             {
-                self.rows = self.view.tables.scan(end.clone(), self.range.1.clone());
+                self.rows =
+                    self.shared.table_cache.scan(&self.view.tables, self.access, end.clone(), self.range.1.clone());
             }
         };
         #[cfg(test)]
@@ -155,7 +169,7 @@ impl Iterator for TableRows {
             // Going on would take the unreadable rows for a dead range.
             self.rows = Box::new(std::iter::empty());
         }
-        row.map_err(|error| self.shared.convert_read_error(&error)).transpose()
+        row.map_err(|error| self.access.convert_error(&self.shared, &error)).transpose()
     }
 }
 

@@ -9,6 +9,7 @@ use lsm_tree::range::prefix_to_range;
 
 use super::background::EngineShared;
 use super::scan::RowIter;
+use super::table_cache::TableAccess;
 use super::view::{Range, View};
 use crate::error::StateError;
 use crate::rows::{APPLIED, AppliedState, encode_applied_state};
@@ -19,6 +20,7 @@ use crate::values::ValueLogView;
 #[derive(Clone)]
 pub(crate) struct Snapshot {
     pub(super) view: View,
+    pub(super) access: TableAccess,
     /// The value log files that the stubs point into.
     pub(crate) values: ValueLogView,
     /// Declared last, because it keeps the directory reserved while the other fields delete their obsolete files.
@@ -27,7 +29,11 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     pub(crate) fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
-        self.view.get(row).map_err(|error| self.shared.convert_read_error(&error))
+        if let Some(found) = self.view.get_from_memory(row) {
+            return Ok(found);
+        }
+        let found = self.shared.table_cache.get(&self.view.tables, self.access, row);
+        found.map_err(|error| self.access.convert_error(&self.shared, &error))
     }
 
     /// Hides the history up to the `applied` revision in this snapshot, without changing the engine. Returns the first
@@ -63,6 +69,6 @@ impl Snapshot {
     }
 
     fn iter(&self, range: Range) -> RowIter {
-        RowIter::new(self.shared.clone(), self.view.clone(), range)
+        RowIter::new(self.shared.clone(), self.view.clone(), self.access, range)
     }
 }

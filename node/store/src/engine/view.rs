@@ -79,6 +79,11 @@ impl Tables {
         }
     }
 
+    /// Returns a stand-in that only identifies this set of tables in the [cache](super::table_cache). It has no rows.
+    pub(super) fn without_files(&self) -> Self {
+        Self { sizes: HashMap::new(), get: Box::new(|_| Ok(None)), overlapping_runs: Box::new(|_| Vec::new()), ..*self }
+    }
+
     /// Iterates over the rows from `start` to `end`. `lsm-tree`'s own iterator would hide the tombstones.
     pub(super) fn scan(&self, start: Slice, end: Bound<Slice>) -> RawTableRows {
         let range = (Bound::Included(start.clone()), end);
@@ -105,9 +110,5 @@ impl Tables {
 impl View {
     pub(super) fn get_from_memory(&self, row: &[u8]) -> Option<Option<Bytes>> {
         self.memtable.get(row).or_else(|| self.sealed.get(row))
-    }
-
-    pub(super) fn get(&self, row: &[u8]) -> lsm_tree::Result<Option<Bytes>> {
-        self.get_from_memory(row).map_or_else(|| (self.tables.get)(row), Ok)
     }
 }

@@ -1,5 +1,5 @@
 //! An index from the keys in one segment of the event log to the blocks that have their events. With it, a watch that
-//! resumes reads only its own events.
+//! resumes, or any other read of the past, reads only its own events.
 //!
 //! ```text
 //! spans    config/a    jobs/1 ..= jobs/3    nodes/7        a span is one key, or several in a coarse index
@@ -18,20 +18,16 @@ use crate::model::{Cursor, Keys};
 
 /// How many blocks a segment of the usual size has.
 const BLOCKS: u64 = 1_024;
-/// How many places of a segment can be found by their revision.
-const REVISION_MARKS: usize = 64;
 
 /// The index of the records from the start of a segment to [`Self::end`]. Offsets count from that start.
 #[derive(Debug)]
 pub(crate) struct KeyIndex {
-    start: u64,
+    pub(crate) start: u64,
     /// The address after the last indexed record.
     pub(crate) end: u64,
     /// The position after the last indexed record.
     pub(crate) end_cursor: Cursor,
     block_bytes: u64,
-    /// The revisions and offsets of evenly spaced records.
-    marks: Vec<(u64, u32)>,
     /// The bytes of the keys in `spans`.
     keys: Vec<u8>,
     /// Sorted and disjoint.
@@ -52,8 +48,8 @@ struct KeySpan {
 #[derive(Debug, Default)]
 pub(super) struct KeyIndexBuilder {
     keys: Vec<u8>,
-    /// The key, the revision and the offset of each record.
-    records: Vec<(Range<u32>, u64, u32)>,
+    /// The key and the offset of each record.
+    records: Vec<(Range<u32>, u32)>,
     end_cursor: Cursor,
     /// The total size of the records.
     pub(super) bytes: u32,
@@ -61,15 +57,13 @@ pub(super) struct KeyIndexBuilder {
 
 impl KeyIndexBuilder {
     pub(super) fn push(&mut self, record: &EventRecord<'_>) {
-        self.records.push((append(&mut self.keys, record.key), record.at.revision, self.bytes));
+        self.records.push((append(&mut self.keys, record.key), self.bytes));
         self.end_cursor = Cursor { index: record.at.index + 1, ..record.at };
         self.bytes += record.size() as u32;
     }
 
     /// Returns the most precise index that fits into `max_bytes`, if any does. `start` is the segment's address.
     pub(super) fn finish(mut self, start: u64, segment_bytes: u64, max_bytes: usize) -> Option<KeyIndex> {
-        let marks = self.records.iter().step_by(self.records.len() / REVISION_MARKS + 1);
-        let marks = Vec::from_iter(marks.map(|(_, revision, offset)| (*revision, *offset)));
         self.records.sort_unstable_by(|a, b| slice(&self.keys, &a.0).cmp(slice(&self.keys, &b.0)));
         let mut indexes = (0..=self.records.len().max(1).ilog2() + 1).map(|level| {
             let mut index = KeyIndex {
@@ -77,7 +71,6 @@ impl KeyIndexBuilder {
                 end: start + u64::from(self.bytes),
                 end_cursor: self.end_cursor,
                 block_bytes: segment_bytes.div_ceil(BLOCKS) << (level / 2),
-                marks: marks.clone(),
                 keys: Vec::new(),
                 spans: Vec::new(),
                 offsets: Vec::new(),
@@ -97,7 +90,7 @@ impl KeyIndexBuilder {
         let cuts = gaps.chunks(keys_per_span).filter_map(|gaps| gaps.iter().copied().min_by_key(common_prefix));
         let mut from = 0;
         for to in cuts.chain([self.records.len()]).filter(|to| *to > 0) {
-            let mut offsets = Vec::from_iter(self.records[from..to].iter().map(|(_, _, offset)| *offset));
+            let mut offsets = Vec::from_iter(self.records[from..to].iter().map(|(_, offset)| *offset));
             offsets.sort_unstable();
             offsets.dedup_by_key(|offset| u64::from(*offset) / index.block_bytes);
             let first = append(&mut index.keys, key(from));
@@ -113,15 +106,13 @@ impl KeyIndexBuilder {
 
 impl KeyIndex {
     pub(crate) fn memory_bytes(&self) -> usize {
-        size_of_val(&self.marks[..]) + self.keys.len() + size_of_val(&self.spans[..]) + size_of_val(&self.offsets[..])
+        self.keys.len() + size_of_val(&self.spans[..]) + size_of_val(&self.offsets[..])
     }
 
-    /// Returns ascending address ranges. Each indexed event of `keys` that is at or after both `address` and `revision`
-    /// begins in one of them, and each range begins with a record. A record must begin at `address`.
-    pub(crate) fn find_records(&self, keys: &Keys, address: u64, revision: u64) -> Vec<Range<u64>> {
-        let earlier = &self.marks[..self.marks.partition_point(|(at, _)| *at < revision)];
-        let from = (address - self.start).max(earlier.last().map_or(0, |(_, offset)| u64::from(*offset)));
-
+    /// Returns ascending address ranges. Each indexed event of `keys` from `address` on begins in one of them, and each
+    /// range begins with a record. A record must begin at `address`.
+    pub(crate) fn find_records(&self, keys: &Keys, address: u64) -> Vec<Range<u64>> {
+        let from = address - self.start;
         let Span { start, end } = Span::from_keys(keys);
         let first = self.spans.partition_point(|span| slice(&self.keys, &span.last) < &start[..]);
         let spans = &self.spans[first..];
@@ -194,8 +185,8 @@ mod tests {
             for from in (0..2_000).step_by(37) {
                 let range = Keys::Range { start: key().into(), end: Some(key().into()) };
                 for watched in [Keys::One(key().into()), Keys::Prefix(key().into()), range] {
-                    let ranges = index.find_records(&watched, addresses[from / 2], from as u64);
-                    assert!(ranges.iter().all(|it| addresses[from / 2..].binary_search(&it.start).is_ok()));
+                    let ranges = index.find_records(&watched, addresses[from]);
+                    assert!(ranges.iter().all(|it| addresses[from..].binary_search(&it.start).is_ok()));
                     for at in (from..keys.len()).filter(|at| watched.contains(keys[*at].as_bytes())) {
                         assert!(ranges.iter().any(|it| it.contains(&addresses[at])), "{watched:?}, {max_bytes}");
                     }
@@ -207,8 +198,7 @@ mod tests {
     #[test]
     fn a_coarse_index_still_tells_directories_apart() {
         let keys = Vec::from_iter((0..2_000).map(|n| format!("{}/{n}", ["a", "c"][n % 2])));
-        let find =
-            |max_bytes, key: &'static str| build(&keys, max_bytes).0.find_records(&Keys::One(key.into()), START, 0);
+        let find = |max_bytes, key: &'static str| build(&keys, max_bytes).0.find_records(&Keys::One(key.into()), START);
         assert_eq!([find(usize::MAX, "a/1235"), find(5_000, "b/1")], [[], []]);
         assert_ne!(find(5_000, "a/1235"), []);
     }

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A record's address is its offset from the start of the log, including deleted segments. Each row stores the address
-//! of its event, so the log needs no index on disk. Watches that resume share [an index in memory](key_index).
+//! of its event, so the log needs no index on disk. In memory, [seek points](seek_points) find a revision, and reads of the
+//! past share [an index of the keys](key_index).
 //!
 //! - The applier appends chunks of records to memory. The chunks are written to disk in groups, and an engine thread
 //!   fsyncs them.
@@ -20,10 +21,12 @@
 
 mod key_index;
 pub(crate) mod record;
+mod seek_points;
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -34,13 +37,15 @@ use tokio::time::Instant;
 
 pub(crate) use self::key_index::KeyIndex;
 use self::key_index::KeyIndexBuilder;
+use self::seek_points::SeekPoints;
 use crate::corruption;
 use crate::corruption::{CorruptData, CorruptionMarks};
 use crate::error::StateError;
 use crate::files::media::{Retries, evict_from_page_cache};
-use crate::files::pin::FilePin;
+use crate::files::pin::{FileCursor, FilePin};
 use crate::files::{Access, OpenError, media, path_exists, recreate_subdir, sync_dir};
 use crate::memory;
+use crate::model::Cursor;
 use crate::rows::History;
 use crate::threads::Mutex;
 use crate::values::len_in_value_log;
@@ -48,7 +53,7 @@ use crate::values::len_in_value_log;
 /// The number of unsynced segment files that forces an fsync. Files stay open until they are fsynced, so this bounds
 /// the number of file descriptors.
 const MAX_UNSYNCED_FILES: usize = 16;
-/// How many bytes of a segment are read at a time to index it.
+/// How many bytes of a segment are read at a time to index it, or to find its seek points.
 const INDEX_READ_BYTES: usize = 256 << 10;
 /// An index that was not used for this long gives way to a new one.
 const STALE_INDEX_AGE: Duration = Duration::from_secs(10);
@@ -87,12 +92,19 @@ pub(crate) struct EventLogView {
     last_with_stub: u64,
 }
 
-/// The position in the event log at which a segment or an in-memory chunk begins.
+/// The position of a record in the event log, such as the first of a segment or of an in-memory chunk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EventLogPosition {
     pub(crate) address: u64,
     /// All events with a higher revision than this are stored at or after `address`.
     pub(crate) after_revision: u64,
+}
+
+impl EventLogPosition {
+    /// Returns the position of the event `at`, which is stored at `address`.
+    pub(crate) fn of_event(at: Cursor, address: u64) -> Self {
+        Self { address, after_revision: if at.index == 0 { at.last_complete_revision() } else { at.revision } }
+    }
 }
 
 /// A file of the event log. Its name encodes `start` and `pinned_before`.
@@ -108,9 +120,10 @@ struct Segment {
     delete_on_drop: AtomicBool,
     /// Whether the next records must go to a new segment, even if this one is not full.
     is_sealed: AtomicBool,
+    seek_points: SeekPoints,
     /// The index, and when it was last used.
     key_index: Mutex<Option<(Arc<KeyIndex>, Instant)>>,
-    /// How many bytes watches have read in vain since `key_index` was built.
+    /// How many bytes readers have read in vain since `key_index` was built.
     wasted_bytes: AtomicU64,
 }
 
@@ -259,6 +272,7 @@ impl EventLog {
             }
             Ok(())
         })?;
+        segment.seek_points.learn_from(start.address, &bytes);
         let mut contents = self.contents.lock();
         // Make the written records visible to readers, and drop the chunks that no longer need to stay in memory.
         if segment.start == *start {
@@ -334,6 +348,37 @@ impl EventLog {
         location.read(address, bytes)
     }
 
+    /// Reads the last few records that begin within `addresses`, and returns them with their address. A record must
+    /// begin at the start of `addresses`, unless the log begins later. Returns `None` if the records were deleted.
+    pub(crate) fn read_last_records(&self, addresses: Range<u64>) -> Result<Option<(u64, Bytes)>, StateError> {
+        let Some(known) = self.find_record_before(addresses.end) else { return Ok(None) };
+        let mut address = known.max(addresses.start);
+        // This takes many reads only in a segment that has no seek points yet, and gives it some.
+        while let Some(records) = self.read(address, INDEX_READ_BYTES.min((addresses.end - address) as usize))? {
+            if records.is_empty() || address + records.len() as u64 >= addresses.end {
+                return Ok(Some((address, records)));
+            }
+            address += records.len() as u64;
+        }
+        Ok(None)
+    }
+
+    /// Returns the chunk that contains `address`, and its start, if it is in memory.
+    pub(crate) fn find_chunk_in_memory(&self, address: u64) -> Option<(u64, Bytes)> {
+        let contents = self.contents.lock();
+        let chunks = contents.recent.partition_point(|(start, _)| start.address <= address);
+        contents.recent.get(chunks.checked_sub(1)?).map(|(start, records)| (start.address, records.clone()))
+    }
+
+    /// Reads the part of `window` that is in the same file as `address`, and returns it with its start. The caller must
+    /// verify the records that it uses. Returns `None` after any failure, which only [`Self::read`] reports. Blocks.
+    pub(crate) fn read_unverified(&self, address: u64, window: Range<u64>) -> Option<(u64, Bytes)> {
+        let Location::File(segment, end) = self.contents.lock().locate_address(address) else { return None };
+        let start = window.start.max(segment.start.address);
+        let length = window.end.min(end).checked_sub(start)?;
+        Some((start, segment.try_read_from_open_file(start - segment.start.address, length as usize)?.into()))
+    }
+
     /// Returns the index that covers the record at `address`, if there is one.
     pub(crate) fn find_key_index(&self, address: u64) -> Option<Arc<KeyIndex>> {
         let (segment, _) = self.contents.lock().find_segment(address)?;
@@ -343,17 +388,17 @@ impl EventLog {
         Some(index.clone())
     }
 
-    /// Frees the indexes that no watch has used for `time`.
+    /// Frees the indexes that no reader has used for `time`.
     pub(crate) fn drop_key_indexes_unused_for(&self, time: Duration) {
         for segment in &self.contents.lock().segments {
             segment.key_index.lock().take_if(|(_, used_at)| used_at.elapsed() >= time);
         }
     }
 
-    /// Records that a watch has read `bytes` of other keys' records at `address`, which no index covers. Returns
+    /// Records that a reader has read `bytes` of other keys' records at `address`, which no index covers. Returns
     /// whether it has indexed that segment in response. Blocks.
     ///
-    /// A segment is indexed once such reads have cost more than reading all of it. So a single watch builds no index,
+    /// A segment is indexed once such reads have cost more than reading all of it. So a single reader builds no index,
     /// and a growing segment is indexed again only when that pays.
     pub(crate) fn record_wasted_read(&self, address: u64, bytes: u64) -> bool {
         let Some((segment, end)) = self.contents.lock().find_segment(address) else { return false };
@@ -402,7 +447,13 @@ impl EventLog {
     /// Returns the position from which to read in order to get all events of `revision` and later, or `None` if some of
     /// them were deleted.
     pub(crate) fn find_revision(&self, revision: u64) -> Option<EventLogPosition> {
-        self.contents.lock().find_revision(revision)
+        self.contents.lock().find_last_position(|position| position.after_revision < revision)
+    }
+
+    /// Returns the address of a record shortly before `address`, or `None` if the log has no earlier record.
+    pub(crate) fn find_record_before(&self, address: u64) -> Option<u64> {
+        let found = self.contents.lock().find_last_position(|position| position.address < address);
+        found.map(|position| position.address)
     }
 
     /// Returns whether the events of `revision` and later can be read without the disk.
@@ -463,14 +514,29 @@ impl EventLog {
 }
 
 impl EventLogView {
-    /// Returns the position from which to read the events of `revision` and later. See [`EventLog::find_revision`].
+    /// Like [`EventLog::find_revision`], but returns the start of a segment or of a chunk.
     pub(crate) fn find_revision(&self, revision: u64) -> Option<EventLogPosition> {
-        let chunks = self.recent.partition_point(|(start, _)| start.after_revision < revision);
-        let segments = self.segments.partition_point(|segment| segment.start.after_revision < revision);
+        self.find_last_start(|start| start.after_revision < revision).map(|(start, _)| start)
+    }
+
+    /// Returns the last known position that satisfies `is_early`, which must hold for all positions up to some address.
+    fn find_last_position(&self, is_early: impl Fn(&EventLogPosition) -> bool) -> Option<EventLogPosition> {
+        let (start, segment) = self.find_last_start(&is_early)?;
+        Some(segment.and_then(|segment| segment.seek_points.find_last(is_early)).unwrap_or(start))
+    }
+
+    /// Returns the last start of a chunk that satisfies `is_early`, or else the last such start of a segment, with that
+    /// segment.
+    fn find_last_start(
+        &self,
+        is_early: impl Fn(&EventLogPosition) -> bool,
+    ) -> Option<(EventLogPosition, Option<&Segment>)> {
+        let chunks = self.recent.partition_point(|(start, _)| is_early(start));
+        let segments = self.segments.partition_point(|segment| is_early(&segment.start));
         match (chunks, segments) {
-            (1.., _) => Some(self.recent[chunks - 1].0),
-            (0, 1..) => Some(self.segments[segments - 1].start),
-            (0, 0) => (self.end == 0).then(EventLogPosition::default),
+            (1.., _) => Some((self.recent[chunks - 1].0, None)),
+            (0, 1..) => Some((self.segments[segments - 1].start, Some(&self.segments[segments - 1]))),
+            (0, 0) => (self.end == 0).then(Default::default),
         }
     }
 
@@ -599,6 +665,7 @@ impl Segment {
             marks: log.marks.clone(),
             delete_on_drop: AtomicBool::new(false),
             is_sealed: AtomicBool::new(false),
+            seek_points: SeekPoints::new(log.segment_bytes),
             key_index: Mutex::default(),
             wasted_bytes: AtomicU64::new(0),
         })
@@ -620,15 +687,27 @@ impl Segment {
             return Err(self.marks.record_corruption(self.as_corrupt_data(), &self.path, &reason));
         }
         bytes.truncate(verified);
+        self.seek_points.learn_from(address, &bytes);
         Ok(bytes.into())
     }
 
     fn read_bytes(&self, offset: u64, length: usize) -> Result<Vec<u8>, StateError> {
+        if let Some(bytes) = self.try_read_from_open_file(offset, length) {
+            return Ok(bytes);
+        }
         let read = self
             .pin
             .open(&self.path)
             .and_then(|file| media::read_exact_at(&file, &self.path, offset, length, Retries::Spread));
         read.map_err(|error| self.marks.classify_read_error(self.as_corrupt_data(), &self.path, error))
+    }
+
+    /// Reads from the pinned handle, which spares the system calls that resolve the file's name.
+    fn try_read_from_open_file(&self, offset: u64, length: usize) -> Option<Vec<u8>> {
+        let mut cursor = FileCursor::new(self.pin.pinned_file()?);
+        let mut bytes = vec![0; length];
+        cursor.seek(SeekFrom::Start(offset)).and_then(|_| cursor.read_exact(&mut bytes)).ok()?;
+        Some(bytes)
     }
 
     fn is_deleted(&self) -> bool {

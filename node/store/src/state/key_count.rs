@@ -35,7 +35,7 @@ use crate::threads::Mutex;
 /// The memory of a span, in addition to its first key.
 const SPAN_OVERHEAD_BYTES: usize = 80;
 /// For a [`ScanBudget`], this many bytes of events count as one byte of rows.
-const EVENT_BYTES_PER_ROW_BYTE: usize = 8;
+pub(super) const EVENT_BYTES_PER_ROW_BYTE: usize = 8;
 const EVENT_READ_BYTES: usize = 256 << 10;
 /// The most ranges that one scan skips. For each, it has to read the events that are newer than its snapshot.
 const MAX_SKIPPED_RANGES: usize = 8;
@@ -313,6 +313,7 @@ impl Generation {
     ) -> Result<bool, ReadError> {
         let events = self.engine()?.event_log();
         while !addresses.is_empty() {
+            budget.check_may_block()?;
             let wanted = (addresses.end - addresses.start).min(EVENT_READ_BYTES as u64);
             let records = match events.read(addresses.start, wanted as usize) {
                 Ok(Some(records)) if !records.is_empty() => records,

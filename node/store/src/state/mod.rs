@@ -68,9 +68,9 @@ pub use offline::StateSummary;
 use read::ClusterRows;
 pub(crate) use read::read_applied_state;
 pub(crate) use reader::ScanBudget;
-pub use reader::{KeyRow, MAX_RESULTS, Reader, RevisionView, Version};
+pub use reader::{Change, ChangeQuery, KeyRow, MAX_RESULTS, Reader, RevisionView};
 
-use crate::engine::Engine;
+use crate::engine::{Engine, TABLE_CACHE_DIVISOR, TableAccess};
 use crate::error::StateError;
 use crate::rows::{APPLIED, AppliedState, History, LANDMARKS, MEMBERSHIP};
 
@@ -218,7 +218,7 @@ impl State {
         let sessions = Sessions::load(&generation)?;
         let ClusterRows { configuration, layout, users } = ClusterRows::read_latest(&generation)?;
         let progress = to_apply_progress(&applied);
-        let cache_bytes = Engine::row_cache_bytes(options.cache_bytes);
+        let cache_bytes = Engine::row_cache_bytes(options.cache_bytes) - options.cache_bytes / TABLE_CACHE_DIVISOR;
         let renewal_bytes = cache_bytes / renewals::CACHE_DIVISOR;
         Ok(Self {
             dir: dir.to_owned(),
@@ -257,8 +257,17 @@ impl State {
         }
         // A missing key has no revision of its own, so read the key again from a snapshot, and return the snapshot's
         // revision.
-        let reader = self.reader()?;
+        let reader = self.reader_with(TableAccess::Caching)?;
         Ok((reader.get(key, None)?, reader.revision()))
+    }
+
+    /// Like [`Self::get`], but never touches the disk. Unlike [`Self::get_if_cached`], it also knows keys that were
+    /// recently found to be absent.
+    pub fn get_if_in_memory(&self, key: &[u8]) -> Result<Option<(Option<Versioned>, u64)>, StateError> {
+        if let Some((found, revision)) = self.get_if_cached(key)? {
+            return Ok(Some((Some(found), revision)));
+        }
+        Ok(self.read_if_in_memory(|reader| Ok((reader.get(key, None)?, reader.revision()))))
     }
 
     /// Like [`Self::get`], but never touches the disk. Returns `None` on a cache miss.
@@ -292,9 +301,13 @@ impl State {
 
     /// Returns a consistent snapshot for reads, without copying any data. Blocks.
     pub fn reader(&self) -> Result<Reader, ReadError> {
+        self.reader_with(TableAccess::Direct)
+    }
+
+    fn reader_with(&self, access: TableAccess) -> Result<Reader, ReadError> {
         let oldest = self.progress.borrow().history.oldest_readable_revision();
         let hold = self.hold_history(oldest);
-        Reader::new(self.current_generation(), hold)
+        Reader::new(self.current_generation(), hold, access)
     }
 
     /// Blocks the applier until the result is dropped. Tests use it in place of a long entry.

@@ -39,7 +39,7 @@ impl StateSummary {
             membership: engine.get(MEMBERSHIP)?,
             setting_names,
             layout: engine.get(LAYOUT)?.and_then(|row| postcard::from_bytes(&row).ok()).unwrap_or_default(),
-            last_write: times::time_of_revision(&snapshot, u64::MAX).ok().flatten(),
+            last_write: times::TimeLookup::default().find(&snapshot, u64::MAX).ok().flatten(),
         })
     }
 }

@@ -10,7 +10,7 @@ async fn reads_lists_and_history_see_a_followers_writes() {
     let node = &cluster.nodes[follower];
     let grpc = etcd::connect(node.http()).await.unwrap();
     for round in 0..40 {
-        for path in ["/kv/key", "/kv?prefix=key", "/history/key"] {
+        for path in ["/kv/key", "/kv?prefix=key", "/history/key", "/history?prefix=key"] {
             let written = match round % 2 {
                 0 => cluster.http.put(node.url("/kv/key"), "value").ok().await.revision(),
                 _ => etcd::put(&grpc, "key", "value", 0).await.cast_unsigned(),

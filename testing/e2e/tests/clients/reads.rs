@@ -28,7 +28,7 @@ async fn without_a_quorum_only_a_local_read_succeeds_and_the_others_say_so() {
         assert_eq!(response.status(), 503, "{path}");
         serde_json::from_slice::<ErrorBody>(&response.bytes().await.unwrap()).unwrap().error.local_read_advice
     };
-    for path in ["/kv/k?", "/kv?", "/history/k?", "/watch?initial=true", "/watch?wait=10ms"] {
+    for path in ["/kv/k?", "/kv?", "/history/k?", "/history?", "/watch?initial=true", "/watch?wait=10ms"] {
         assert!(advice(path).await.unwrap().contains("consistency=local"), "{path}");
         assert_eq!(get(&format!("{path}&consistency=local")).await.status(), 200, "{path}");
     }

@@ -108,6 +108,7 @@ async fn a_follower_allows_what_an_acknowledged_grant_allows() {
         "GET /kv/k?max_staleness=1ms",
         "GET /kv?prefix=k",
         "GET /history/k",
+        "GET /history",
         "GET /watch?key=k",
         "GET /watch?key=k&wait=0s",
         r#"POST /txn {"then":[{"get":{"key":"k"}}]}"#,

@@ -47,7 +47,7 @@ const TABLE: &[Row] = &[
         &[(Method::MemberList, "{}"), (Method::Status, "{}"), (Method::Alarm, "{}"),
           (Method::LeaseGrant, r#"{"TTL":9}"#), (Method::LeaseTimeToLive, r#"{"ID":2}"#)]),
     (READERS, &["GET /kv/a/k", "GET /kv?prefix=a/", "GET /history/a/k", "GET /watch?prefix=a/",
-                "GET /watch?key=a/k&wait=0s", "GET /locks/l", "GET /leases/1",
+                "GET /history?prefix=a/", "GET /watch?key=a/k&wait=0s", "GET /locks/l", "GET /leases/1",
                 r#"POST /txn {"then":[{"get":{"key":"a/k"}}]}"#, r#"POST /txn {"if":[{"key":"a/k","exists":true}]}"#],
         &[(Method::Range, r#"{"key":"YS9r"}"#), (Method::Range, r#"{"key":"YS8=","range_end":"YTA="}"#),
           (Method::RangeStream, r#"{"key":"YS9r"}"#), (Method::Watch, r#"{"create_request":{"key":"YS9r"}}"#),
@@ -69,7 +69,8 @@ const TABLE: &[Row] = &[
     (ROOT, &["GET /kv?delimiter=/"], &[]),
     (RING, &["GET /d/a/k", "GET /d?prefix=a/", "PUT /d/a/k", "DELETE /d/a/k", "GET /cluster/ring?key=a/k"], &[]),
     // Other keys, ranges that reach beyond `a/`, and a lease with another key.
-    (ROOT, &["GET /kv/b", "GET /kv", "GET /kv?prefix=a", "GET /history/b", "GET /watch", "GET /watch?start=a/",
+    (ROOT, &["GET /kv/b", "GET /kv", "GET /kv?prefix=a", "GET /history/b", "GET /history?prefix=a",
+             "GET /watch", "GET /watch?start=a/",
              "PUT /kv/c", "DELETE /kv?prefix=c", "PUT /kv/a/x?lease=2", "GET /leases/2", "POST /leases/2/renew",
              r#"POST /locks/l {"lease":"2"}"#, "GET /locks/m", "GET /d/b", "GET /d", "PUT /d/b",
              r#"POST /txn {"else":[{"list":{"prefix":"b"}}]}"#,

@@ -1,13 +1,15 @@
-//! The history: `/history/{key}`, `/revision`, `/compact` and `/retention/pause`.
+//! The history: `/history`, `/history/{key}`, `/revision`, `/compact` and `/retention/pause`.
 
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::Key;
 use muster_api::cluster::Revision;
 use muster_api::kv::{CompactRequest, CompactResponse, PauseRetentionRequest, RETENTION_PAUSE};
+use muster_api::time::Time;
 use muster_api::users::{Access, KeyspaceKind};
-use muster_api::watch::{Event, History};
-use muster_store::model::{Keys, Rejection, Write, WriteError};
+use muster_api::watch::{Event, History, PrefixHistory};
+use muster_store::model::{Cursor, Keys, Rejection, Write, WriteError};
+use muster_store::state::{Change, ChangeQuery};
 use tokio::time::Instant;
 
 use super::kv::acquire_revision_wait_permit;
@@ -16,7 +18,7 @@ use crate::audit::Action;
 use crate::http::error::ApiError;
 #[cfg(test)]
 use crate::http::openapi::{params, responses::*};
-use crate::http::query::Query;
+use crate::http::query::{Query, invalid_parameter};
 use crate::http::{authorize, body, caller, response};
 use crate::reservation::{Encoding, ResponseReservation};
 
@@ -54,20 +56,69 @@ pub(super) async fn get_key_history(
         .map_err(|error| ApiError::failed_read(app, freshness, error))?;
     drop(permit);
     allow()?;
-    let (versions, more) = &reading.data;
-    let events = versions.iter().map(|((revision, found), time, author)| Event {
-        expired: author.as_deref() == Some(Write::EXPIRY_LABEL),
-        author: author.clone(),
-        time: time.map(|time| time.to_string()),
-        ..response::to_api_event(&key, *revision, found.as_ref(), None)
-    });
-    let next = match versions.last() {
-        Some(((revision, _), ..)) if *more => Some(revision - 1),
-        Some(_) | None => None,
-    };
-    let mut response = response::reserved_json(&History { events: events.collect(), next }, &reservation)?;
+    let (changes, more) = &reading.data;
+    let next = changes.last().filter(|_| *more).map(|last| last.revision - 1);
+    let mut response = response::reserved_json(&History { events: to_api_events(changes), next }, &reservation)?;
     response::set_freshness_headers(response.headers_mut(), &reading);
     Ok(response)
+}
+
+/// List the changes of the keys with a prefix.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/history", tag = "kv", operation_id = "getPrefixHistory",
+    params(
+        ("prefix" = Option<String>, Query, description = "The keys with this prefix. The default is all keys."),
+        ("before" = Option<String>, Query, description = "The `next` of the previous page."),
+        ("limit" = Option<u64>, Query, minimum = 1, maximum = 1000, description = "1 to 1,000 changes."),
+        ("previous" = Option<bool>, Query, description = "Include the key before each change."),
+        params::Freshness, params::Timeout,
+    ),
+    responses(
+        (status = 200, body = PrefixHistory,
+            description = "The changes, newest first. Continue until `next` is `null`, even after an empty page."),
+        BadRequest, TooLarge, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn get_prefix_history(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let keys = Keys::Prefix(query.take_key("prefix")?.unwrap_or_default().into());
+    let parse =
+        |text: &str| Cursor::parse(text).ok_or_else(|| invalid_parameter("before", text, "use a page's `next`"));
+    let before = query.take_text("before").as_deref().map(parse).transpose()?;
+    let limit = query.take_page_limit()?;
+    let with_previous = query.take_bool("previous")?;
+    let freshness = query.take_read_freshness(before.map(|before| before.revision))?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
+    let allow = || app.gate.check_token_and_read_access(&caller(request), &keys);
+    authorize(app, request, allow).await?;
+    let permit = acquire_revision_wait_permit(app, request, freshness)?;
+    let reservation = ResponseReservation::new(app, request.peer_addr(), Encoding::Json);
+    let wanted = ChangeQuery { keys: keys.clone(), before, limit, with_previous };
+    let reading = reservation.scope(app.keyspace.list_changes(wanted, freshness, timeout)).await;
+    let reading = reading.map_err(|error| ApiError::failed_read(app, freshness, error))?;
+    drop(permit);
+    allow()?;
+    let (changes, next) = &reading.data;
+    let page = PrefixHistory { events: to_api_events(changes), next: next.map(|next| next.to_string()) };
+    let mut response = response::reserved_json(&page, &reservation)?;
+    response::set_freshness_headers(response.headers_mut(), &reading);
+    Ok(response)
+}
+
+fn to_api_events(changes: &[Change]) -> Vec<Event> {
+    let mut events = Vec::with_capacity(changes.len());
+    // Formatting a time costs about as much as reading a change, so do it once for each second.
+    for changes in changes.chunk_by(|one, other| one.time == other.time) {
+        let time = changes[0].time.map(|second| Time::At(second).to_string());
+        events.extend(changes.iter().map(|change| Event {
+            expired: change.author.as_deref() == Some(Write::EXPIRY_LABEL),
+            author: change.author.clone(),
+            time: time.clone(),
+            ..response::to_api_event(&change.key, change.revision, change.current.as_ref(), change.previous.as_ref())
+        }));
+    }
+    events
 }
 
 /// Drop the history before a revision.

@@ -141,6 +141,7 @@ routes! {
     History "/history/{key}" with slashes {
         GET | HEAD by User as Local => history::get_key_history(app, request, part),
     }
+    PrefixHistory "/history" { GET | HEAD by User as Local => history::get_prefix_history(app, request), }
     Watch "/watch" { GET by User as Local => watch::handle_watch(app, request), }
     Txn "/txn" { POST by User as Write => txn::handle_txn(app, request, payload), }
     Increment "/increment/{key}" with slashes {

@@ -8,8 +8,8 @@ use muster_replication::raft::ConfirmedIndex;
 use muster_replication::uptime::Uptime;
 use muster_store::disk::reads::read_with_deadline;
 use muster_store::model::kv::times::UnknownTime;
-use muster_store::model::{Freshness, Keys, Page, PageQuery, ReadError, ReadResult, Rejection, Versioned};
-use muster_store::state::{ApplyProgress, HistoryGuard, Reader, Version};
+use muster_store::model::{Cursor, Freshness, Keys, Page, PageQuery, ReadError, ReadResult, Rejection, Versioned};
+use muster_store::state::{ApplyProgress, Change, ChangeQuery, HistoryGuard, Reader};
 use muster_store::trace;
 use muster_store::trace::Phase;
 use muster_store::watch::Watcher;
@@ -41,8 +41,8 @@ impl Keyspace {
             Box::pin(self.wait_for_freshness(freshness, deadline)).await?;
         }
         let fresh_at = self.reads.fresh_as_of();
-        let (data, revision) = match self.state.get_if_cached(key)? {
-            Some((found, revision)) => (Some(found), revision),
+        let (data, revision) = match self.state.get_if_in_memory(key)? {
+            Some(found) => found,
             None => Box::pin(self.disk.get(key, deadline)).await?,
         };
         Ok(self.attach_read_metadata(data, revision, fresh_at))
@@ -72,8 +72,7 @@ impl Keyspace {
         .await
     }
 
-    /// Lists the changes of a key as [`Reader::read_key_versions`] does, each with its time and author. Waits up to `timeout` for
-    /// the requested freshness.
+    /// Lists the changes of a key as [`Reader::read_key_versions`] does. Waits up to `timeout` for the requested freshness.
     pub async fn list_key_versions(
         &self,
         key: Bytes,
@@ -81,17 +80,22 @@ impl Keyspace {
         limit: usize,
         freshness: Freshness,
         timeout: Duration,
-    ) -> Result<ReadResult<(Vec<(Version, Option<Time>, Option<String>)>, bool)>, ReadError> {
+    ) -> Result<ReadResult<(Vec<Change>, bool)>, ReadError> {
         self.wait_for_first_entry(Instant::now() + timeout).await?;
-        let read = move |reader: &Reader| {
-            let (versions, more) = reader.read_key_versions(&key, revision, limit)?;
-            let describe = |version: Version| {
-                let time = reader.time_of_revision(version.0)?.map(Time::At);
-                reader.author_of_revision(version.0).map(|author| (version, time, author))
-            };
-            Ok((versions.into_iter().map(describe).collect::<Result<_, _>>()?, more))
-        };
+        let read = move |reader: &Reader| reader.read_key_versions(&key, revision, limit);
         self.read_with_freshness(revision, freshness, timeout, read).await
+    }
+
+    /// Lists changes as [`Reader::read_changes`] does. Waits up to `timeout` for the requested freshness.
+    pub async fn list_changes(
+        &self,
+        query: ChangeQuery,
+        freshness: Freshness,
+        timeout: Duration,
+    ) -> Result<ReadResult<(Vec<Change>, Option<Cursor>)>, ReadError> {
+        self.wait_for_first_entry(Instant::now() + timeout).await?;
+        let revision = query.before.map(|before| before.revision);
+        self.read_with_freshness(revision, freshness, timeout, move |reader| reader.read_changes(&query)).await
     }
 
     /// Returns the last revision before a time. The read is linearizable, because a node that is behind may lack that

@@ -1,5 +1,6 @@
 //! A change to one key, and its position among all changes.
 
+use std::fmt;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
@@ -21,9 +22,21 @@ impl Cursor {
         Self { revision, index: 0 }
     }
 
+    /// Parses the text that `Display` writes, such as `41.0`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (revision, index) = text.split_once('.')?;
+        Some(Self { revision: revision.parse().ok()?, index: index.parse().ok()? })
+    }
+
     /// Returns the last revision whose events all precede this position.
     pub(crate) fn last_complete_revision(self) -> u64 {
         self.revision.saturating_sub(1)
+    }
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.revision, self.index)
     }
 }
 

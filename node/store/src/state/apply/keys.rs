@@ -321,10 +321,7 @@ impl Applier<'_> {
         self.batch.bytes += len_in_value_log(previous);
         let history = &mut self.applier_state.applied.history;
         let address = history.end;
-        let start = EventLogPosition {
-            address,
-            after_revision: if at.index == 0 { at.last_complete_revision() } else { at.revision },
-        };
+        let start = EventLogPosition::of_event(at, address);
         let record = EventRecord { at, is_delete, key, row, previous };
         let (start, records) = self.batch.events.get_or_insert((start, Vec::new()));
         debug_assert_eq!(start.address + records.len() as u64, address, "the events of a batch have a gap");

@@ -54,11 +54,26 @@ pub(in crate::state) fn author_rows_up_to_revision(revision: u64) -> Range<Vec<u
     rows::row_name(AUTHORS, (!(revision / REVISIONS_PER_ROW)).to_be_bytes())..vec![AUTHORS + 1]
 }
 
-/// Returns who wrote a revision, unless that was before the cluster began to record authors.
-pub(in crate::state) fn author_of_revision(snapshot: &Snapshot, revision: u64) -> Result<Option<String>, StateError> {
-    let Some((_, row)) = snapshot.scan_range(&author_rows_up_to_revision(revision)).next().transpose()? else {
-        return Ok(None);
-    };
-    let AuthorChanges { start, changes } = postcard::from_bytes(&row).map_err(|_| StateError::CorruptHistory)?;
-    Ok(changes.into_iter().rfind(|(offset, _)| start + u64::from(*offset) <= revision).map(|(_, author)| author))
+/// Finds the authors of revisions in one snapshot. Going backwards, it reads each row once.
+#[derive(Debug, Default)]
+pub(in crate::state) struct AuthorLookup {
+    /// The last row that was read, and the revision that it was read for.
+    known: Option<(AuthorChanges, u64)>,
+}
+
+impl AuthorLookup {
+    /// Returns who wrote a revision, unless that was before the cluster began to record authors.
+    pub(in crate::state) fn find(&mut self, snapshot: &Snapshot, revision: u64) -> Result<Option<String>, StateError> {
+        let row = match self.known.take() {
+            Some((row, last)) if (row.start..=last).contains(&revision) => row,
+            Some(_) | None => match snapshot.scan_range(&author_rows_up_to_revision(revision)).next().transpose()? {
+                Some((_, row)) => postcard::from_bytes(&row).map_err(|_| StateError::CorruptHistory)?,
+                None => AuthorChanges::default(),
+            },
+        };
+        let change = row.changes.iter().rfind(|(offset, _)| row.start + u64::from(*offset) <= revision);
+        let author = change.map(|(_, author)| author.clone());
+        self.known = Some((row, revision));
+        Ok(author)
+    }
 }

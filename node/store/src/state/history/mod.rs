@@ -105,7 +105,7 @@ impl BatchReader<'_> {
                 }
                 continue;
             };
-            for range in index.find_records(self.keys, from, self.batch.to.at.revision) {
+            for range in index.find_records(self.keys, from) {
                 self.address = self.address.max(range.start);
                 while self.address < range.end {
                     self.read_records(self.address..range.end)?;

@@ -1,6 +1,6 @@
 //! Maps revisions to wall-clock times. There is one row for each second with writes, sorted newest first.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use serde::{Deserialize, Serialize};
 
@@ -37,9 +37,26 @@ fn read_times_back_from(
     })
 }
 
-/// Returns when a revision was written, if that is still known.
-pub(in crate::state) fn time_of_revision(snapshot: &Snapshot, revision: u64) -> Result<Option<u64>, StateError> {
-    Ok(read_times_back_from(snapshot, revision).next().transpose()?.map(|(_, times)| times.last))
+/// Finds the times of revisions in one snapshot. Going backwards, it reads each row once.
+#[derive(Debug, Default)]
+pub(in crate::state) struct TimeLookup {
+    /// Revisions that are known to have this time.
+    known: Option<(RangeInclusive<u64>, Option<u64>)>,
+}
+
+impl TimeLookup {
+    /// Returns when a revision was written, if that is still known.
+    pub(in crate::state) fn find(&mut self, snapshot: &Snapshot, revision: u64) -> Result<Option<u64>, StateError> {
+        if let Some((revisions, time)) = &self.known
+            && revisions.contains(&revision)
+        {
+            return Ok(*time);
+        }
+        let row = read_times_back_from(snapshot, revision).next().transpose()?;
+        let (first, time) = row.map(|(first, times)| (first, times.last)).unzip();
+        self.known = Some((first.unwrap_or(0)..=revision, time));
+        Ok(time)
+    }
 }
 
 /// Returns the revision that the store had at the wall-clock time `second`, given in seconds since 1970. Searches the

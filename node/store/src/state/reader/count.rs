@@ -95,7 +95,7 @@ impl RevisionView<'_> {
                 count += 1;
             }
         } else {
-            let mut versions = VersionReader::new(self.reader);
+            let mut versions = VersionReader::new(self.reader, Some(keys), self.oldest);
             self.scan_candidates(keys, after, |key, latest| {
                 count += u64::from(versions.existed(key, latest, self.revision_of_key(key))?);
                 Ok(Continue(()))

@@ -1,10 +1,14 @@
 //! Reads keys from one snapshot of the engine, at its revision or at an earlier one.
 //!
-//! A read at an old revision follows each key back through the history ([`versions`]), and a scan also has to find the
-//! keys that were deleted since then ([`deleted`]). Scans read a large value only if their visitor asks for it.
+//! A read at an old revision follows each key back through the history ([`versions`]), unless it finds the key sooner
+//! by reading [`forward`] from that revision. A scan also has to find the keys that were deleted since then ([`deleted`]).
+//! Scans read a large value only if their visitor asks for it.
 
+mod changes;
 mod count;
 mod deleted;
+mod event_buffers;
+mod forward;
 mod leased_keys;
 mod pages;
 mod results;
@@ -19,16 +23,16 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64};
 
 use bytes::Bytes;
-use muster_api::kv::MAX_PAGE_BYTES;
 
+pub use self::changes::{Change, ChangeQuery};
 use self::deleted::DeletedKeys;
 use self::results::HeldResults;
 use self::versions::{Latest, VersionReader};
 use super::generation::Generation;
-use super::history::{authors, times};
+use super::history::times;
 use super::read::ClusterRows;
 use super::{HistoryGuard, read};
-use crate::engine::Snapshot;
+use crate::engine::{Snapshot, TableAccess};
 use crate::error::StateError;
 use crate::model::backup::{Item, KeyRecord};
 use crate::model::{
@@ -70,12 +74,19 @@ pub struct Reader {
 pub(crate) struct ScanBudget {
     total: i64,
     left: Arc<AtomicI64>,
+    /// Whether the scans may read files.
+    may_block: bool,
 }
 
 impl ScanBudget {
     /// Creates a budget of `bytes` bytes.
     pub(crate) fn new(bytes: i64) -> Self {
-        Self { total: bytes, left: Arc::new(bytes.into()) }
+        Self { total: bytes, left: Arc::new(bytes.into()), may_block: true }
+    }
+
+    /// Fails if the scans may only use what is in memory. Call it before reading the event log or the value log.
+    pub(super) fn check_may_block(&self) -> Result<(), ReadError> {
+        if self.may_block { Ok(()) } else { Err(ReadError::Interrupted) }
     }
 
     /// Empties the budget, which interrupts all scans that use it at their next key.
@@ -126,6 +137,7 @@ impl KeyRow<'_> {
         if let Some(inline) = rows::copy_key_row(self.stored) {
             return Ok(inline);
         }
+        self.reader.budget.check_may_block()?;
         let row = self.reader.snapshot.values.resolve_stub(self.key, Bytes::copy_from_slice(self.stored));
         let row = row.map_err(|error| StateError::Value { key: self.key.to_vec(), cause: Box::new(error) })?;
         Ok(rows::parse_key_row(&row).ok_or_else(|| self.reader.generation.corrupt_row_error(self.key))?)
@@ -147,12 +159,9 @@ pub struct RevisionView<'a> {
 
 static NO_KEYS: BTreeSet<Bytes> = BTreeSet::new();
 
-/// The revision that changed a key, and the key's new state, which is `None` for a delete.
-pub type Version = (u64, Option<Versioned>);
-
 impl Reader {
-    pub(super) fn new(generation: Arc<Generation>, hold: HistoryGuard) -> Result<Self, ReadError> {
-        Self::including_partial_write(generation, hold)?.unless_mid_write()
+    pub(super) fn new(generation: Arc<Generation>, hold: HistoryGuard, access: TableAccess) -> Result<Self, ReadError> {
+        Self::open(generation, hold, access)?.unless_mid_write()
     }
 
     fn unless_mid_write(self) -> Result<Self, ReadError> {
@@ -167,9 +176,14 @@ impl Reader {
 
     /// Like [`Self::new`], but does not check that the history can hide a partially applied write.
     pub(super) fn including_partial_write(generation: Arc<Generation>, hold: HistoryGuard) -> Result<Self, ReadError> {
-        let snapshot = generation.engine()?.snapshot();
+        Self::open(generation, hold, TableAccess::Direct)
+    }
+
+    fn open(generation: Arc<Generation>, hold: HistoryGuard, access: TableAccess) -> Result<Self, ReadError> {
+        let snapshot = generation.engine()?.snapshot_with(access);
         let applied = read::parse_applied_or_default(&generation, snapshot.get(APPLIED)?)?;
-        let (budget, held) = (ScanBudget::new(i64::MAX), HeldResults::default());
+        let budget = ScanBudget { may_block: access != TableAccess::CacheOnly, ..ScanBudget::new(i64::MAX) };
+        let held = HeldResults::default();
         Ok(Self { generation, snapshot, applied, budget, held, is_preview: false.into(), _hold: hold })
     }
 
@@ -183,7 +197,7 @@ impl Reader {
 
     /// Limits the reader's scans to `budget`.
     pub(crate) fn with_budget(self, budget: ScanBudget) -> Self {
-        Self { budget, ..self }
+        Self { budget: ScanBudget { may_block: self.budget.may_block, ..budget }, ..self }
     }
 
     /// Returns the latest revision.
@@ -245,17 +259,6 @@ impl Reader {
         Ok(bytes)
     }
 
-    /// Returns when a revision was written, in seconds since 1970, or `None` if the history has no time for that
-    /// revision.
-    pub fn time_of_revision(&self, revision: u64) -> Result<Option<u64>, StateError> {
-        if revision < self.history().floor { Ok(None) } else { times::time_of_revision(&self.snapshot, revision) }
-    }
-
-    /// Returns who wrote a revision, or `None` if the history has no author for that revision.
-    pub fn author_of_revision(&self, revision: u64) -> Result<Option<String>, StateError> {
-        if revision < self.history().floor { Ok(None) } else { authors::author_of_revision(&self.snapshot, revision) }
-    }
-
     /// Returns the last revision that was written before `second`, given in seconds since 1970.
     pub fn revision_at_time(&self, second: u64) -> Result<u64, ReadError> {
         times::revision_at_time(&self.snapshot, second, self.history().oldest_readable_revision(), self.revision())
@@ -308,34 +311,6 @@ impl Reader {
                 return Ok(());
             }
         }
-    }
-
-    /// Returns the versions of a key up to `revision`, newest first, and whether the history has older versions. Stops
-    /// after `limit` versions or about [`MAX_PAGE_BYTES`] of values. The oldest returned version may predate the
-    /// history.
-    pub fn read_key_versions(
-        &self,
-        key: &[u8],
-        revision: Option<u64>,
-        limit: usize,
-    ) -> Result<(Vec<Version>, bool), ReadError> {
-        let latest = self.resolve_revision(revision)?;
-        let history = self.history();
-        let mut versions = Vec::new();
-        let mut bytes = 0;
-        let mut more = false;
-        let row = self.snapshot.get(&rows::row_name(KEY, key))?;
-        VersionReader::new(self).visit_all_versions(key, row, |revision, found| {
-            if revision <= latest && (found.is_some() || revision >= history.oldest_watchable_revision()) {
-                more = versions.len() == limit || bytes > MAX_PAGE_BYTES;
-                bytes += found.map_or(0, |row| row.value_len());
-                if !more {
-                    versions.push((revision, found.map(|row| row.read_result(true)).transpose()?));
-                }
-            }
-            Ok(if more || revision <= history.oldest_readable_revision() { Break(()) } else { Continue(()) })
-        })?;
-        Ok((versions, more))
     }
 
     /// Returns the ids of all leases above `after`, in order. That includes the leases of keys with a TTL.
@@ -514,7 +489,14 @@ impl Reader {
         revision: u64,
         visit: impl FnOnce(KeyRow<'_>) -> Result<T, ReadError>,
     ) -> Result<Option<T>, ReadError> {
-        VersionReader::new(self).visit_version(key, latest.into(), revision, visit)
+        VersionReader::new(self, None, revision).visit_version(key, latest.into(), revision, visit)
+    }
+
+    /// Parses the header of a stored row, and charges the row to the budget.
+    fn parse_row<'a>(&'a self, key: &'a [u8], stored: &'a [u8]) -> Result<KeyRow<'a>, ReadError> {
+        self.budget.consume_bytes(key.len() + stored.len())?;
+        let (head, _) = rows::parse_key_row_header(stored).ok_or_else(|| self.generation.corrupt_row_error(key))?;
+        Ok(KeyRow { key, head, stored, reader: self })
     }
 }
 
@@ -531,7 +513,7 @@ impl RevisionView<'_> {
         after: Option<&[u8]>,
         mut visit: impl FnMut(KeyRow<'_>) -> Result<ControlFlow<()>, ReadError>,
     ) -> Result<(), ReadError> {
-        let mut versions = VersionReader::new(self.reader);
+        let mut versions = VersionReader::new(self.reader, Some(keys), self.oldest);
         let is_preview = self.reader.is_preview.load(Relaxed);
         self.scan_candidates(keys, after, |key, latest| {
             if is_preview && self.is_written(key) {

@@ -34,7 +34,7 @@ impl Reader {
         let prefix_len = query.keys.common_prefix().len();
         let after = query.start_after.as_deref();
         let mut page = PageBuilder::new(query, view.newest);
-        let mut versions = VersionReader::new(self);
+        let mut versions = VersionReader::new(self, Some(&query.keys), view.newest);
         let mut rest = Span::from_keys(&query.keys);
         // This walks the key counters of the whole range, so don't repeat it for each seek.
         let mut ranges = self.find_row_ranges_to_scan(&query.keys, after)?;

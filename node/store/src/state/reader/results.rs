@@ -9,7 +9,7 @@ use crate::disk::reservation::Reservation;
 use crate::model::{ReadError, Versioned};
 
 /// The memory of a result, apart from its key and its value.
-const RESULT_OVERHEAD: usize = 128;
+pub(super) const RESULT_OVERHEAD: usize = 128;
 /// The reservation grows in steps of this size, and the first step is free.
 const STEP_BYTES: usize = 4 << 10;
 

@@ -11,24 +11,18 @@
 //!
 //! Each line is one *lifetime* of the key, from the put that created it to its delete. Every row has the create revision
 //! of its lifetime, so the last row is enough to tell whether the key existed at a revision. Reading that version then
-//! takes one step for each later put of the same lifetime.
+//! takes one step for each later put of the same lifetime, unless the [forward search](super::forward) is faster.
 
 use std::ops::ControlFlow::{self, Break};
 
 use bytes::Bytes;
 
+use super::event_buffers::EventBuffers;
+use super::forward::ForwardSearch;
 use super::{KeyRow, Reader};
-use crate::event_log::record::EventRecord;
-use crate::model::{ReadError, Rejection};
+use crate::model::{Keys, ReadError};
 use crate::rows;
 use crate::rows::{DELETED, Deletion};
-
-/// The size of the first read for one event. Most events fit into 2 KiB, and a longer event needs a second read.
-const MIN_READ_BYTES: usize = 2 << 10;
-/// While the events that a scan needs are adjacent, each read is twice as long as the last, up to this size.
-const MAX_READ_BYTES: usize = 32 << 10;
-/// The number of places in the history that a scan buffers. It needs one for each time that its range was rewritten.
-const MAX_BUFFERS: usize = 32;
 
 /// What the engine has for a key.
 #[derive(Debug, Clone, Copy)]
@@ -50,13 +44,14 @@ impl<'a> From<Option<&'a [u8]>> for Latest<'a> {
 /// events.
 pub(super) struct VersionReader<'a> {
     reader: &'a Reader,
-    /// Recently read records and their addresses, oldest first.
-    buffers: Vec<(u64, Bytes)>,
+    events: EventBuffers<'a>,
+    forward: ForwardSearch<'a>,
 }
 
 impl<'a> VersionReader<'a> {
-    pub(super) fn new(reader: &'a Reader) -> Self {
-        Self { reader, buffers: Vec::new() }
+    /// Prepares for reading `keys` in ascending order, or a single key if that is `None`. It is fastest at `revision`.
+    pub(super) fn new(reader: &'a Reader, keys: Option<&'a Keys>, revision: u64) -> Self {
+        Self { reader, events: EventBuffers::new(reader), forward: ForwardSearch::new(reader, keys, revision) }
     }
 
     /// Visits a key as it was at `revision`, if it existed then.
@@ -71,8 +66,11 @@ impl<'a> VersionReader<'a> {
             let mut older;
             let mut row = last;
             while row.head.modify > revision {
-                older = this.read_previous_row(row)?;
-                row = this.parse_row(key, &older)?;
+                older = match this.search_forward(key, revision, row.head != last.head)? {
+                    Some(stored) => stored,
+                    None => this.read_previous_row(row)?,
+                };
+                row = this.reader.parse_row(key, &older)?;
             }
             visit(row)
         })
@@ -83,7 +81,8 @@ impl<'a> VersionReader<'a> {
         Ok(self.visit_lifetime(key, latest, revision, |_, _| Ok(()))?.is_some())
     }
 
-    /// Visits the last row of the key's lifetime that includes `revision`, if there is such a lifetime.
+    /// Visits a row of the key's lifetime that includes `revision`, if there is such a lifetime. The row is the one at
+    /// `revision`, or a later one.
     fn visit_lifetime<T>(
         &mut self,
         key: &[u8],
@@ -92,7 +91,7 @@ impl<'a> VersionReader<'a> {
         visit: impl FnOnce(&mut Self, KeyRow<'_>) -> Result<T, ReadError>,
     ) -> Result<Option<T>, ReadError> {
         if let Latest::Row(stored) = latest {
-            let row = self.parse_row(key, stored)?;
+            let row = self.reader.parse_row(key, stored)?;
             if row.head.create <= revision {
                 return visit(self, row).map(Some);
             }
@@ -104,9 +103,18 @@ impl<'a> VersionReader<'a> {
             Latest::Deleted(deletion) => deletion,
             Latest::Row(_) | Latest::Absent => self.read_last_deletion(key)?,
         };
+        let last = deletion;
         while deletion.revision > revision {
+            match self.search_forward(key, revision, deletion != last)? {
+                Some(stored) if stored.is_empty() => break,
+                Some(stored) => {
+                    let row = self.reader.parse_row(key, &stored)?;
+                    return visit(self, row).map(Some);
+                }
+                None => {}
+            }
             let (earlier, stored) = self.read_delete_event(key, deletion)?;
-            let row = self.parse_row(key, &stored)?;
+            let row = self.reader.parse_row(key, &stored)?;
             if row.head.create <= revision {
                 return visit(self, row).map(Some);
             }
@@ -115,19 +123,35 @@ impl<'a> VersionReader<'a> {
         Ok(None)
     }
 
-    /// Visits the [versions](super::Version) of a key from its latest row backwards, until `visit` returns `Break`.
-    pub(super) fn visit_all_versions(
+    /// Returns the row of a key at `revision`, which is empty if it did not exist, provided that the forward search has
+    /// found it. One step back is enough for most keys, so the search only reads more if the walk `has_stepped`.
+    fn search_forward(&mut self, key: &[u8], revision: u64, has_stepped: bool) -> Result<Option<Bytes>, ReadError> {
+        let max_cost = if has_stepped { self.events.cost } else { 0 };
+        self.forward.find(key, revision, max_cost, |past| Some(past.row.clone()))
+    }
+
+    /// Visits the changes of a key from `revision` backwards, until `visit` returns `Break`. It gets the revision of
+    /// each change and the new row, which is `None` for a delete.
+    pub(super) fn visit_versions_up_to(
         &mut self,
         key: &[u8],
-        latest: Option<Bytes>,
+        latest: Latest<'_>,
+        revision: u64,
         mut visit: impl FnMut(u64, Option<KeyRow<'_>>) -> Result<ControlFlow<()>, ReadError>,
     ) -> Result<(), ReadError> {
-        let mut next = latest;
+        let mut next = self.visit_version(key, latest, revision, |row| Ok(Bytes::copy_from_slice(row.stored)))?;
         let mut deletion = self.read_last_deletion(key)?;
+        while deletion.revision > revision {
+            self.reader.budget.consume_bytes(key.len() + Deletion::ENCODED_LEN)?;
+            deletion = match self.forward.find(key, revision, self.events.cost, |past| past.deletion)? {
+                Some(deletion) => deletion,
+                None => self.read_delete_event(key, deletion)?.0,
+            };
+        }
         loop {
             // Follow the puts backwards, down to the put that created the key.
             while let Some(stored) = next.take() {
-                let row = self.parse_row(key, &stored)?;
+                let row = self.reader.parse_row(key, &stored)?;
                 if visit(row.head.modify, Some(row))? == Break(()) {
                     return Ok(());
                 }
@@ -145,15 +169,6 @@ impl<'a> VersionReader<'a> {
         }
     }
 
-    fn parse_row<'row>(&self, key: &'row [u8], stored: &'row [u8]) -> Result<KeyRow<'row>, ReadError>
-    where
-        'a: 'row,
-    {
-        self.reader.budget.consume_bytes(key.len() + stored.len())?;
-        let (head, _) = rows::parse_key_row_header(stored).ok_or_else(|| self.corrupt_row_error(key))?;
-        Ok(KeyRow { key, head, stored, reader: self.reader })
-    }
-
     /// Returns the last delete of a key, which has the revision 0 if there was none.
     fn read_last_deletion(&self, key: &[u8]) -> Result<Deletion, ReadError> {
         match self.reader.snapshot.get(&rows::row_name(DELETED, key))? {
@@ -164,45 +179,13 @@ impl<'a> VersionReader<'a> {
 
     fn read_previous_row(&mut self, row: KeyRow<'_>) -> Result<Bytes, ReadError> {
         let address = row.head.address.ok_or_else(|| self.corrupt_row_error(row.key))?;
-        let (record, bytes) = self.read_event(address)?;
-        Ok(bytes.slice_ref(record.previous))
+        Ok(self.events.read_event(address)?.previous)
     }
 
     /// Returns the key's delete before `deletion`, and the row that `deletion` removed.
     fn read_delete_event(&mut self, key: &[u8], deletion: Deletion) -> Result<(Deletion, Bytes), ReadError> {
-        let (record, bytes) = self.read_event(deletion.address)?;
-        let deleted_row = bytes.slice_ref(record.previous);
-        Ok((Deletion::parse(record.row).ok_or_else(|| self.corrupt_row_error(key))?, deleted_row))
-    }
-
-    /// Returns the event at `address`, and the buffer that contains it.
-    fn read_event(&mut self, address: u64) -> Result<(EventRecord<'_>, &Bytes), ReadError> {
-        let events = self.reader.generation.engine()?.event_log();
-        let at = match self.find_buffer(address, 0) {
-            Some(at) => at,
-            None => {
-                // Read further ahead if this event closely follows a buffer, which is then used up.
-                let used_up = self.find_buffer(address, MIN_READ_BYTES).map(|at| self.buffers.remove(at));
-                let wanted = used_up.map_or(0, |(_, bytes)| 2 * bytes.len()).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
-                let bytes = events.read(address, wanted)?;
-                let bytes = bytes.ok_or_else(|| Rejection::Compacted { oldest: events.deleted_before_revision() })?;
-                if self.buffers.len() == MAX_BUFFERS {
-                    self.buffers.remove(0);
-                }
-                self.buffers.push((address, bytes));
-                self.buffers.len() - 1
-            }
-        };
-        let (start, bytes) = &self.buffers[at];
-        let record = EventRecord::parse(&bytes[(address - start) as usize..], address);
-        Ok((record.ok_or_else(|| events.corrupt_event_error(address))?, bytes))
-    }
-
-    /// Finds a buffer that contains `address`, or ends less than `slack` bytes before it.
-    fn find_buffer(&self, address: u64, slack: usize) -> Option<usize> {
-        self.buffers
-            .iter()
-            .rposition(|(start, bytes)| (*start..start + (bytes.len() + slack) as u64).contains(&address))
+        let event = self.events.read_event(deletion.address)?;
+        Ok((Deletion::parse(&event.row).ok_or_else(|| self.corrupt_row_error(key))?, event.previous))
     }
 
     fn corrupt_row_error(&self, key: &[u8]) -> ReadError {

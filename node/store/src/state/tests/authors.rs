@@ -156,7 +156,6 @@ fn a_user_with_too_many_sessions_waits_for_their_expiry() {
 fn each_revision_keeps_its_author_through_rejections_restarts_and_compactions() {
     let mut replica = Replica::new();
     let latest = |replica: &Replica| replica.state.reader().unwrap().revision();
-    let author = |replica: &Replica, revision| replica.state.reader().unwrap().author_of_revision(revision).unwrap();
     let first = latest(&replica) + 1;
     let names = Vec::from_iter((0..60).map(|number| if number % 13 < 9 || number % 2 == 0 { "ann" } else { ROOT }));
     for (number, entry) in names.chunks(3).enumerate() {
@@ -170,8 +169,9 @@ fn each_revision_keeps_its_author_through_rejections_restarts_and_compactions() 
     }
     for floor in [first, first + 6, first + 21, first + 59] {
         replica.apply([Operation::Compact(floor).into()]);
-        for (revision, name) in (first..).zip(&names) {
-            assert_eq!(author(&replica, revision).as_deref(), (revision >= floor).then_some(*name), "at {revision}");
-        }
+        let (changes, _) = replica.state.reader().unwrap().read_key_versions(&"a/k".into(), None, 100).unwrap();
+        let authors = changes.iter().rev().map(|change| (change.revision, change.author.as_deref()));
+        let expected = (first..).zip(names.iter().copied().map(Some)).filter(|(revision, _)| *revision >= floor);
+        assert_eq!(Vec::from_iter(authors), Vec::from_iter(expected));
     }
 }

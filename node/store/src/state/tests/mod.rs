@@ -25,6 +25,7 @@ mod history;
 mod leases;
 mod levels;
 mod model;
+mod past;
 mod random;
 mod reads;
 mod reclaim;

@@ -21,7 +21,7 @@ use super::*;
 use crate::integrity::scrub::{Scrub, ScrubCursor};
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::{
-    Compare, Field, Increment, KeyEvent, LeaseId, Lifetime, Rejection, Step, StepResult, Txn, TxnOutcome,
+    Compare, Cursor, Field, Increment, KeyEvent, LeaseId, Lifetime, Rejection, Step, StepResult, Txn, TxnOutcome,
 };
 use crate::rows::{APPLIED, parse_applied_state};
 use crate::threads::sleep;
@@ -506,6 +506,9 @@ impl<'a> Run<'a> {
         }
         let latest = self.model.at(self.model.revision);
         for key in self.sample_keys() {
+            if let Some((found, _)) = self.state.get_if_in_memory(&key).unwrap() {
+                assert_eq!(found.as_ref().map(normal).as_ref(), latest.get(&key), "{key:?}");
+            }
             assert_eq!(self.state.get(&key).unwrap().0.as_ref().map(normal).as_ref(), latest.get(&key), "{key:?}");
         }
         self.adopt_history_start();
@@ -525,6 +528,8 @@ impl<'a> Run<'a> {
         self.check_level(&reader);
         self.check_counts(&reader);
         self.check_versions(&reader);
+        self.check_changes(&reader);
+        self.check_small_reads();
         let id = self.lease();
         let with = |id| latest.iter().filter(move |(_, found)| found.lease == Some(id)).map(|(key, _)| key.clone());
         assert_eq!(
@@ -569,17 +574,68 @@ impl<'a> Run<'a> {
 
     fn check_versions(&mut self, reader: &Reader) {
         let key = if self.one_in(3) { self.filler() } else { self.key() };
-        let versions = reader.read_key_versions(&key, None, 1_000);
+        let floor = self.model.oldest();
+        let newest = if self.one_in(3) { self.model.revision } else { self.revision() };
+        let newest = newest.clamp(floor, self.model.revision);
+        let versions = reader.read_key_versions(&key, Some(newest), 1_000);
         if self.was_cut(&versions, Some(0)) && self.features.limits_history {
             return;
         }
-        let floor = self.model.oldest();
         let changes = self.model.events_of(&Keys::One(key), floor + 1).into_iter().rev();
-        let versions = versions.unwrap().0.into_iter().filter(|(revision, _)| *revision > floor);
+        let changes = changes.filter(|event| event.at.revision <= newest);
+        let versions = versions.unwrap().0.into_iter().filter(|change| change.revision > floor);
         assert_eq!(
-            Vec::from_iter(versions.map(|(at, found)| (at, found.as_ref().map(normal)))),
+            Vec::from_iter(versions.map(|change| (change.revision, change.current.as_ref().map(normal)))),
             Vec::from_iter(changes.map(|event| (event.at.revision, event.current)))
         );
+    }
+
+    /// Reads the changes of some keys backwards, for a few pages.
+    fn check_changes(&mut self, reader: &Reader) {
+        let keys = if self.one_in(3) { Keys::ALL } else { self.keys() };
+        let start = self.one_in(2).then(|| Cursor::start_of_revision(self.revision().min(self.model.revision)));
+        let limit = self.dice.random_range(1..9);
+        let mut query = ChangeQuery { keys, before: start, limit, with_previous: true };
+        let mut found = Vec::new();
+        for _ in 0..3 {
+            let (changes, next) = reader.read_changes(&query).unwrap();
+            assert!(changes.len() <= limit);
+            found.extend(changes);
+            query.before = next;
+            if next.is_none() {
+                break;
+            }
+        }
+        // The size limit may have taken older events meanwhile.
+        self.adopt_history_start();
+        let oldest = self.model.floor.max(self.model.complete_from);
+        found.retain(|change| change.revision >= oldest || !self.features.limits_history);
+        let is_read = |at| start.is_none_or(|start| at < start) && query.before.is_none_or(|end| at >= end);
+        let expected = self.model.events_of(&query.keys, oldest).into_iter().rev().filter(|event| is_read(event.at));
+        let rows = |change: &Change| [&change.current, &change.previous].map(|row| row.as_ref().map(normal));
+        assert_eq!(
+            Vec::from_iter(found.iter().map(|change| (change.revision, change.key.clone(), rows(change)))),
+            Vec::from_iter(expected.map(|event| (event.at.revision, event.key, [event.current, event.previous]))),
+            "{query:?} from {start:?}"
+        );
+    }
+
+    /// Makes a few reads again and again, as a node does: from memory if possible, and otherwise through the cache.
+    fn check_small_reads(&mut self) {
+        let is_old = self.one_in(4);
+        let query = PageQuery { keys: Keys::Prefix(self.key().slice(..1)), start_after: None, ..self.query(is_old) };
+        let read = |reader: &Reader| reader.read_page(&query).map(normal_page);
+        let mut page = self.state.read_if_in_memory(read).map(Ok);
+        match page {
+            Some(_) => self.note("listed from memory"),
+            None => page = Some(read(&self.state.reader_with(TableAccess::Caching).unwrap())),
+        }
+        for page in page.into_iter().chain(self.state.read_if_in_memory(read).map(Ok)) {
+            let expected = self.model.page(&query).map_err(ReadError::from);
+            if !self.was_cut(&page, query.revision) && !self.was_cut(&expected, query.revision) {
+                assert_eq!(page, expected, "{query:?}");
+            }
+        }
     }
 
     fn check_counts(&mut self, reader: &Reader) {
@@ -745,7 +801,7 @@ async fn the_state_agrees_with_the_model() {
         }
         run.close().await;
         eprintln!("{:?}", run.seen);
-        run.seen.len() == 10
+        run.seen.len() == 11
     })
     .await;
 }

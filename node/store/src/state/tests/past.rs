@@ -1,0 +1,134 @@
+//! How much work reads of the past and small reads do. The [random test](super::random) checks their results.
+
+use super::*;
+use crate::model::{Cursor, Lifetime};
+
+/// Applies each write as an entry of its own, and returns the revision.
+fn write_all(state: &State, writes: impl IntoIterator<Item = Operation>) -> u64 {
+    let entries =
+        (state.applied().unwrap().index + 1..).zip(writes).map(|(at, write)| entry(at, 0, vec![write.into()]));
+    state.apply(&Vec::from_iter(entries)).unwrap();
+    state.reader().unwrap().revision()
+}
+
+fn delete(key: &str) -> Operation {
+    Operation::Delete(key.to_owned().into(), Condition::Always)
+}
+
+/// Returns a reader whose scans fail after about `rows` short rows.
+fn limited_reader(state: &State, rows: i64) -> Reader {
+    state.reader().unwrap().with_budget(ScanBudget::new(rows * 60))
+}
+
+#[test]
+fn an_old_version_of_a_busy_key_is_found_without_reading_the_later_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_started(&dir);
+    let with_ttl = |n: u64| Put { lifetime: Lifetime::Ttl(1_000), ..Put::new("counter", n.to_string()) }.into();
+    // The revisions 3 n + 2 to 3 n + 4 belong to round n.
+    write_all(&state, (0..1_000).flat_map(|n| [with_ttl(n), put("lock", &n.to_string()), delete("lock")]));
+    let check = |state: &State, rows| {
+        for n in [3, 400, 998] {
+            let get = |key: &[u8], revision| limited_reader(state, rows).get(key, Some(revision)).unwrap();
+            assert_eq!(get(b"counter", 3 * n + 2).unwrap().value, n.to_string());
+            assert_eq!(get(b"lock", 3 * n + 3).unwrap().value, n.to_string());
+            assert_eq!(get(b"lock", 3 * n + 4), None);
+            let page = limited_reader(state, rows).read_key_versions(&"lock".into(), Some(3 * n + 3), 3).unwrap().0;
+            assert_eq!(Vec::from_iter(page.iter().map(|change| change.revision)), [3 * n + 3, 3 * n + 1, 3 * n]);
+        }
+    };
+    check(&state, 30);
+    // After a restart, the search begins at the start of a segment.
+    state.persist().unwrap();
+    drop(state);
+    check(&open(&dir), 150);
+}
+
+#[test]
+fn the_keys_of_a_listing_share_one_search() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_started(&dir);
+    let rewrite = |round: usize| {
+        write_all(&state, (0..100).map(|n| put(&format!("a/{:02}", (n * 37 + round) % 100), &round.to_string())))
+    };
+    let revisions = Vec::from_iter((0..20).map(rewrite));
+    // Following each key back would read 1,900 rows.
+    let query = PageQuery { revision: Some(revisions[1]), ..everything() };
+    let items = limited_reader(&state, 400).read_page(&query).unwrap().items;
+    assert_eq!(Vec::from_iter(items.into_iter().map(|(_, found)| found.value)), ["1"; 100]);
+}
+
+#[test]
+fn repeated_reads_skip_the_events_of_other_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_started(&dir);
+    let revision = write_all(&state, [put("key", "old")]);
+    write_all(&state, (0..1_000).map(|_| put("other", "v")));
+    write_all(&state, (0..1_000).map(|_| put("key", "new")));
+    let read = |rows| limited_reader(&state, rows).get(b"key", Some(revision)).map(|found| found.unwrap().value);
+    assert_eq!(read(100), Err(ReadError::Interrupted));
+    for rows in [5_000, 5_000, 5_000, 100] {
+        assert_eq!(read(rows).unwrap(), "old");
+    }
+}
+
+#[test]
+fn the_changes_of_a_prefix_are_read_backwards_in_bounded_pages() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_started(&dir);
+    write_all(&state, [put("rare", "v")]);
+    write_all(&state, (0..1_500).map(|n| put(&format!("a/{n:04}"), "v")));
+    let revision = write_all(&state, [delete_prefix("a/")]);
+    let query = |prefix: &'static str, before| ChangeQuery {
+        keys: Keys::Prefix(prefix.into()),
+        before,
+        limit: 2,
+        with_previous: false,
+    };
+
+    // A page in the middle of a large revision costs no more than the first.
+    for (before, keys) in [(None, ["a/1499", "a/1498"]), (Some(Cursor { revision, index: 700 }), ["a/0699", "a/0698"])]
+    {
+        let (changes, _) = limited_reader(&state, 30).read_changes(&query("a/", before)).unwrap();
+        assert_eq!(Vec::from_iter(changes.into_iter().map(|change| change.key)), keys);
+    }
+
+    let read = |before| state.reader().unwrap().read_changes(&query("rare", before)).unwrap();
+    let (changes, next) = read(None);
+    assert!(changes.is_empty() && next.is_some(), "the first page ends before the start of the history");
+    let (changes, next) = read(next);
+    assert_eq!((changes[0].revision, next), (2, None));
+}
+
+#[test]
+fn a_small_read_needs_no_thread_while_its_rows_are_in_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_started(&dir);
+    let old = write_all(&state, (0..200).map(|n| put(&format!("{}/{n}", ["few", "many"][usize::from(n > 1)]), "v")));
+    write_all(&state, [put("few/0", "new"), put("large", &"v".repeat(1_000))]);
+    write_all(&state, (0..100).map(|_| put("other", "v")));
+    state.persist().unwrap();
+    let list = |prefix: &'static str, revision| {
+        let query = PageQuery { revision, ..Keys::Prefix(prefix.into()).into() };
+        let read = |reader: &Reader| reader.read_page(&query).map(|page| page.items.len());
+        let in_memory = state.read_if_in_memory(read);
+        read(&state.reader_with(TableAccess::Caching).unwrap()).unwrap();
+        in_memory
+    };
+    assert_eq!([list("few/", None), list("few/", None)], [None, Some(2)]);
+    for (prefix, revision) in [("many/", None), ("large", None), ("few/", Some(old))] {
+        assert_eq!([list(prefix, revision), list(prefix, revision)], [None, None], "{prefix}");
+    }
+
+    assert_eq!(state.get_if_in_memory(b"few/2"), Ok(None));
+    let absent = state.get(b"few/2").unwrap();
+    assert_eq!(state.get_if_in_memory(b"few/2"), Ok(Some(absent)));
+
+    // Writes take effect at once, and the value that a put has replaced is in memory too.
+    let revision = write_all(&state, [put("few/2", ""), put("few/3", ""), delete("few/1"), put("few/0", "")]);
+    assert_eq!(list("few/", None), Some(3));
+    let replaced = state.read_if_in_memory(|reader| reader.get(b"few/0", Some(revision - 1)));
+    assert_eq!(replaced.flatten().unwrap().value, "new");
+    state.persist().unwrap();
+    assert_eq!([list("few/", None), list("few/", None)], [None, Some(3)]);
+}
