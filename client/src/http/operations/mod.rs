@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub(crate) mod cache;
 pub(crate) mod cluster;
 pub(crate) mod forward;
+mod history;
 pub(crate) mod lease;
 pub(crate) mod list;
 pub(crate) mod lock;

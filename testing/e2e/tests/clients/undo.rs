@@ -269,7 +269,9 @@ async fn no_key_is_skipped_or_overwritten_silently() {
     client.delete_prefix("p/").await.unwrap();
     client.put("p/29", "repaired").await.unwrap();
     client.put("p/new", "").await.unwrap();
-    let history = run(&["history", "--prefix", "p/", "--limit", "3"]).await.exits(0).out;
+    let history = run(&["history", "--prefix", "p/", "--limit", "3"]).await.exits(0);
+    assert!(history.err.contains("older changes are left out"), "{}", history.err);
+    let history = history.out;
     assert!(history.lines().nth(1).unwrap().contains("p/new") && history.lines().count() == 4, "{history}");
     let preview = run(&["revert", "p/", "--to", &target, "--dry-run"]).await.exits(4).out;
     assert!(preview.contains(":\n  delete p/new\n  change p/29\n") && preview.contains(&like_a_lock), "{preview}");

@@ -287,6 +287,28 @@ async fn a_new_node_joins_a_cluster_of_the_previous_release() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
+async fn old_and_new_nodes_give_the_same_history_of_a_prefix() {
+    let mut cluster = old_cluster().await;
+    let client = cluster.client();
+    for key in ["h/1", "h/2", "other", "h/1"] {
+        client.put(key, key).await.unwrap();
+    }
+    client.delete_prefix("h/").await.unwrap();
+    cluster.nodes[0].process.terminate(STOP).await;
+    cluster.nodes[0].process.run_as(binaries::program("muster-node"));
+    cluster.nodes[0].start().await;
+    cluster.settled().await;
+    let history = async |node| {
+        let args = ["history", "--prefix", "h/", "--limit", "4", "--diff", "-o", "json"];
+        let output = muster(&[&["-e", &cluster.nodes[node].url("")], &args[..]].concat()).await.exits(0);
+        (output.out, output.err)
+    };
+    let (new, old) = (history(0).await, history(1).await);
+    assert_eq!((new.0.lines().count(), &new), (4, &old));
+}
+
 /// Restarts all nodes in turn under load, with the new or the previous release.
 async fn roll(cluster: &mut Cluster, is_upgrade: bool, step: &str) -> Vec<History> {
     let mut histories = Vec::new();

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use muster_client::api::Key;
+use muster_client::api::kv::MAX_PAGE;
 use muster_client::api::time::Time;
 use muster_client::api::watch::Event;
+use muster_client::api::{ErrorCode, Key};
 use muster_client::{Client, Consistency, Error, Watch, WatchBuilder};
 use muster_common::flags;
 use tokio::time::timeout;
@@ -21,7 +22,7 @@ use crate::diff;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Cell, Format};
 
-/// How often the scan of a prefix checks whether it has reached the end of the history.
+/// How often the replay of a prefix checks whether it has reached the end of the history.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// List the changes of a key or a prefix, newest first
@@ -67,7 +68,7 @@ impl History {
 }
 
 async fn print_key_history(client: &Client, key: &Key, as_diff: bool, format: Format) -> Result<(), Failure> {
-    let mut page = client.history(key, None).await?;
+    let mut page = client.history_with_limit(key, None, MAX_PAGE).await?;
     if page.events.is_empty() {
         let key = output::escape_bytes(key.as_bytes());
         return Err(Failure::new(Status::NotFound, format!("no changes of key {key} found in the history")));
@@ -76,7 +77,7 @@ async fn print_key_history(client: &Client, key: &Key, as_diff: bool, format: Fo
     loop {
         // Fetch the next page first, because it has the previous value of this page's last change.
         let next = match page.next {
-            Some(revision) => Some(client.history(key, Some(revision)).await?),
+            Some(revision) => Some(client.history_with_limit(key, Some(revision), MAX_PAGE).await?),
             None => None,
         };
         if as_diff {
@@ -111,21 +112,19 @@ async fn print_prefix_history(
     as_diff: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    let watch = if as_diff { client.watch_prefix(prefix).previous() } else { client.watch_prefix(prefix) };
-    let (mut events, omitted) = fetch_newest_events(client, &watch, limit).await?;
+    // One more change tells whether any are left out.
+    let wanted = limit.saturating_add(1);
+    let mut events = match fetch_newest_events(client, prefix, wanted, as_diff).await {
+        Err(error) if error.code() == Some(ErrorCode::NotFound) => {
+            replay_newest_events(client, prefix, wanted, as_diff).await?
+        }
+        fetched => fetched?,
+    };
     if events.is_empty() {
         return Err(Failure::new(Status::NotFound, "no changes of keys with this prefix found in the history"));
     }
-    // Watch events carry no time and no author, so look these up for each revision in the history of one of its keys.
-    let revisions = events.chunk_by_mut(|one, other| one.revision() == other.revision());
-    let dated = stream::iter(revisions).map(async |events| {
-        let page = client.history(&events[0].item.key, Some(events[0].revision())).await;
-        // Leave both empty on an error, because the revision may have been compacted meanwhile.
-        if let Some(found) = page.ok().and_then(|page| page.events.into_iter().next()) {
-            events.iter_mut().for_each(|event| (event.time, event.author) = (found.time.clone(), found.author.clone()));
-        }
-    });
-    dated.buffer_unordered(MAX_CONCURRENT).collect::<()>().await;
+    let has_more = events.len() > limit;
+    events.truncate(limit);
     if format == Format::Table && !as_diff {
         output::print_table(
             ["REVISION", "TIME", "CHANGE", "AUTHOR", "KEY", "VALUE"],
@@ -135,25 +134,41 @@ async fn print_prefix_history(
     } else {
         events.iter().try_for_each(|event| print_change(event, format))?;
     }
-    if omitted > 0 {
-        output::print_to_stderr(&format!("{omitted} older changes are left out; raise --limit to see them"));
+    if has_more {
+        output::print_to_stderr("older changes are left out; raise --limit to see them");
     }
     Ok(())
 }
 
-/// Replays the history of a prefix. Returns its last `limit` events, newest first, and the number of older events.
-async fn fetch_newest_events(
+/// Returns the last `limit` events of a prefix, newest first.
+async fn fetch_newest_events(client: &Client, prefix: &Key, limit: usize, previous: bool) -> Result<Vec<Event>, Error> {
+    let mut events = Vec::new();
+    let mut before = None;
+    loop {
+        let page =
+            client.prefix_history(prefix, before.as_deref(), MAX_PAGE.min(limit - events.len()), previous).await?;
+        events.extend(page.events);
+        before = page.next;
+        if before.is_none() || events.len() >= limit {
+            return Ok(events);
+        }
+    }
+}
+
+/// Like [`fetch_newest_events`], for nodes of release 5.0. They can only replay the whole history to a watch.
+async fn replay_newest_events(
     client: &Client,
-    watch: &WatchBuilder,
+    prefix: &Key,
     limit: usize,
-) -> Result<(Vec<Event>, usize), Error> {
+    previous: bool,
+) -> Result<Vec<Event>, Error> {
+    let watch = &if previous { client.watch_prefix(prefix).previous() } else { client.watch_prefix(prefix) };
     let latest = match client.consistency() {
         Consistency::Linearizable => client.revision_at(None).await?,
         Consistency::Local => watch.clone().await?.completed().unwrap_or(0),
     };
     let mut replay = watch_retained_history(watch, 1).await?;
     let mut events = VecDeque::new();
-    let mut omitted = 0;
     while replay.completed().is_none_or(|completed| completed < latest) {
         // Progress notifications yield no event, so time out regularly to check `completed` again.
         match timeout(POLL_INTERVAL, replay.try_next()).await {
@@ -163,10 +178,20 @@ async fn fetch_newest_events(
             Ok(Err(error)) => return Err(error),
             Err(_) => {}
         }
-        omitted += events.len().saturating_sub(limit);
         events.truncate(limit);
     }
-    Ok((events.into(), omitted))
+    // Watch events carry no time and no author, so look these up for each revision in the history of one of its keys.
+    let mut events = Vec::from(events);
+    let revisions = events.chunk_by_mut(|one, other| one.revision() == other.revision());
+    let dated = stream::iter(revisions).map(async |events| {
+        let page = client.history_with_limit(&events[0].item.key, Some(events[0].revision()), 1).await;
+        // Leave both empty on an error, because the revision may have been compacted meanwhile.
+        if let Some(found) = page.ok().and_then(|page| page.events.into_iter().next()) {
+            events.iter_mut().for_each(|event| (event.time, event.author) = (found.time.clone(), found.author.clone()));
+        }
+    });
+    dated.buffer_unordered(MAX_CONCURRENT).collect::<()>().await;
+    Ok(events)
 }
 
 /// Watches a prefix from the oldest revision that the history still has, but not before `from`.
