@@ -112,7 +112,7 @@ class Script:
     @property
     def missing(self) -> list[str]:
         """The requests that the current call has not yet sent."""
-        return [rule.line for rule in self.expected if rule.count < rule.least]
+        return [f"{rule.line} (got {rule.count})" for rule in self.expected if rule.count < rule.least]
 
     def address(self, name: str) -> str:
         if name in self.ports:

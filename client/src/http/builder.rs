@@ -55,7 +55,6 @@ impl Default for Builder {
             attempt_timeout: ATTEMPT_TIMEOUT,
             connect_timeout: CONNECT_TIMEOUT,
             hedge_after: HEDGE_AFTER,
-            dedup_window: DEDUP_WINDOW,
             discovery: true,
             read_your_writes: true,
             consistency: Consistency::default(),

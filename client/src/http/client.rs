@@ -1,28 +1,29 @@
-//! The [`Client`] and its retry loop, through which nearly every request goes.
+//! The [`Client`], and the loop that carries out the attempts of a [`Call`]. Nearly every request goes through it.
 
-use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use reqwest::StatusCode;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::builder::Builder;
 use super::clock::ClockReading;
-use super::error::{Error, FailedAttempt};
+use super::error::Error;
 use super::operations::update::UpdateGates;
+use super::routing::call::{AttemptError, Call, Cause, Context};
 use super::routing::discovery::Discovery;
-use super::routing::hedge::HedgeBudget;
+use super::routing::hedge::{HedgeBudget, RECHECK_DELAY};
 use super::routing::owners::SlotTableCache;
 use super::routing::pin::ClusterPin;
-use super::routing::retry::{self, RetryDecision};
 use super::routing::routes::{Destination, Endpoint, Routes};
 use super::routing::seen::SeenRevision;
 use super::routing::session::WriteSession;
-use super::transport::{
-    AttemptTimeouts, Request, Response, SendError, ServerKind, Transport, time_reserved_for_response,
-};
+use super::transport::{Activity, AttemptTimeouts, Request, Response, SendError, ServerKind, Transport};
 use crate::api::kv::Consistency;
 use crate::api::{ErrorCode, FailureKind, Outcome, header};
 
@@ -31,9 +32,6 @@ pub(crate) const FOREVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// How often a call that waits for a starting cluster asks the registries.
 const DISCOVERY_PAUSE: Duration = Duration::from_millis(250);
-
-/// How far the limits of an attempt grow while no node responds.
-const MAX_TIMEOUT_FACTOR: u32 = 5;
 
 /// A client of one Muster cluster.
 ///
@@ -77,8 +75,6 @@ pub(crate) struct Settings {
     pub(crate) attempt_timeout: Duration,
     pub(crate) connect_timeout: Duration,
     pub(crate) hedge_after: Duration,
-    /// How long the cluster is guaranteed to deduplicate a retried write.
-    pub(crate) dedup_window: Duration,
     pub(crate) discovery: bool,
     pub(crate) read_your_writes: bool,
     pub(crate) consistency: Consistency,
@@ -140,7 +136,7 @@ impl Client {
 
     /// The highest revision that this client and its clones have seen; 0 at first. Another process that passes this
     /// revision to [`Get::min_revision`](super::Get::min_revision) sees at least the same writes. The revision
-    /// decreases only if the cluster was replaced.
+    /// decreases only if the cluster was replaced or rolled back.
     pub fn revision(&self) -> u64 {
         self.shared.seen.revision()
     }
@@ -182,93 +178,119 @@ impl Client {
     pub(crate) async fn send_with_retries(
         &self,
         request: &Request,
-        mut destination: Destination,
+        destination: Destination,
         within: Option<Duration>,
     ) -> Result<Response, Error> {
         let timeout = within.unwrap_or(self.shared.settings.timeout).min(FOREVER);
-        let deadline = Instant::now() + timeout;
-        let mut attempts = RetryState::default();
-        if request.is_write {
-            attempts.latest_attempt_start = Some(deadline - time_reserved_for_response(timeout));
-        }
-        let mut cluster = None;
+        let mut call = Call::new(request, &self.shared.settings, destination, timeout, Instant::now());
+        let deadline = call.deadline();
         // Before the first request, look up the cluster id. A client that knows no node addresses
-        // skips this, because it gets the id along with the addresses in `discover_nodes` below.
+        // skips this, because it gets the id along with the addresses in `wait_for_endpoints` below.
         if self.cluster_id().is_none() && !self.lock_routes().has_no_endpoints() {
             Box::pin(self.pin_cluster(deadline)).await;
         }
+        let mut cluster = None;
+        let mut activity = Arc::<Activity>::default();
+        let mut running = FuturesUnordered::new();
+        let mut stall: BoxFuture<'_, ()> = Box::pin(pending());
         loop {
-            // Stop retrying a write once it is so old that the cluster might not recognize the retry, and apply it
-            // twice.
-            if !attempts.may_send(request, self.shared.settings.dedup_window) {
-                return Err(attempts.into_error(None));
-            }
-
-            // Pick a node, unless the cluster has been replaced during this call.
-            let now = Instant::now();
-            while self.lock_routes().has_no_endpoints()
-                && let Err(error) = self.discover_nodes(deadline).await
-            {
-                let is_refused = matches!(&error, Error::NoResponse { tried, .. }
-                    if tried.iter().all(|registry| registry.kind == FailureKind::Credentials));
-                if is_refused || !self.expects_nodes() || Instant::now() + 2 * DISCOVERY_PAUSE >= deadline {
-                    return Err(error);
+            if running.is_empty() {
+                if let Some(due) = call.next_attempt_at().filter(|due| *due > Instant::now()) {
+                    sleep_until(due).await;
                 }
-                sleep(DISCOVERY_PAUSE).await;
+                let prepared = self.wait_for_endpoints(deadline).await;
+                let prepared = prepared.and_then(|()| self.check_cluster_not_replaced(&mut cluster));
+                prepared.map_err(|error| call.final_error(Some(error)))?;
+                stall = self.watch_upload(request, &activity);
             }
-            if let Err(replaced) = self.check_cluster_not_replaced(&mut cluster) {
-                return Err(attempts.into_error(Some(replaced)));
-            }
-            let Some(node) = self.lock_routes().pick_endpoint(destination, now) else {
-                return Err(attempts.into_error(None));
-            };
-
-            // Send the request. A retried ring write must say how long ago it was first sent, so that the key's owners
-            // can deduplicate it.
-            let since = *attempts.dedup_window_start.get_or_insert_with(ClockReading::now);
-            let Settings { hedge_after, attempt_timeout, .. } = self.shared.settings;
-            let outgoing = Request {
-                cluster,
-                first_sent: (request.sends_age_on_retry && attempts.is_outcome_unknown).then_some(since),
-                timeout_factor: attempts.timeout_factor(&node),
-                is_open_ended: request.may_be_hedged() && hedge_after < attempt_timeout,
-                activity: Arc::default(),
-                ..request.clone()
-            };
-            let (node, failed) = match self.send_hedged(node, &outgoing, destination, deadline, &mut attempts).await {
-                Ok(response) => return Ok(response),
-                Err(failed) => failed,
-            };
-
-            // Record the failure. If no attempt so far can have been applied, restart the deduplication window.
-            let pause = self.handle_failed_attempt(&node, request, destination, &failed, &mut attempts);
-            destination = self.lock_routes().exclude_owner(destination, &node);
-            let refusal = attempts.record_failure(&node, request, failed);
-            let is_wrong_address = (attempts.all_unreachable && attempts.timed_out.is_empty() && !self.expects_nodes())
-                || self.is_rejected_everywhere(&attempts);
-            if !attempts.is_outcome_unknown {
-                attempts.dedup_window_start = None;
+            if let Some(attempt) = self.step_call(&activity, |cx| call.poll_attempt(cx))? {
+                let outgoing = Request {
+                    cluster,
+                    min_revision: self.min_revision_for(request),
+                    first_sent: attempt.first_sent,
+                    timeout_factor: attempt.timeout_factor,
+                    is_open_ended: attempt.is_open_ended,
+                    activity: activity.clone(),
+                    ..request.clone()
+                };
+                running.push(async move {
+                    let result = self.send_attempt(&attempt.node, &outgoing, destination, deadline).await;
+                    (attempt, result)
+                });
             }
 
-            // Give up if the error is final, or if no time would be left after the backoff.
-            let Some(pause) = pause else { return Err(attempts.into_error(refusal)) };
-            let latest =
-                if attempts.is_outcome_unknown { deadline } else { attempts.latest_attempt_start.unwrap_or(deadline) };
-            // Do not start another attempt just before the deadline. It would time out, and the caller would see that
-            // timeout instead of the real error.
-            let least_time = (timeout / 10).min(Duration::from_millis(500));
-            if is_wrong_address {
-                // A node behind NAT corrects its registration soon after its start, so the next call may succeed.
-                self.rediscover_in_background();
-            }
-            if is_wrong_address || Instant::now() + pause + least_time >= latest {
-                return Err(attempts.into_error(refusal));
-            }
-            if !pause.is_zero() {
-                self.rediscover_in_background();
-                sleep(pause).await;
+            let due = call.next_attempt_at();
+            tokio::select! {
+                biased;
+                Some((attempt, result)) = running.next() => match result {
+                    // The first success wins, and returning cancels the other attempts.
+                    Ok(response) => {
+                        self.step_call(&activity, |cx| call.handle_success(&attempt, cx));
+                        return Ok(response);
+                    }
+                    Err(failure) => {
+                        if cluster.is_some() && cluster != self.cluster_id() {
+                            // The other attempts wait for a cluster that has been replaced.
+                            running.clear();
+                            activity = Arc::default();
+                            call.handle_cancellation(&attempt);
+                        }
+                        self.step_call(&activity, |cx| call.handle_failure(&attempt, failure, cx))?;
+                    }
+                },
+                () = &mut stall => {
+                    call.handle_stall();
+                    stall = self.watch_upload(request, &activity);
+                }
+                () = sleep_until(due.unwrap_or(deadline)), if due.is_some() => {}
             }
         }
+    }
+
+    /// Gives one step of a [`Call`] its context, and starts the discovery that the step asks for.
+    fn step_call<T>(&self, activity: &Activity, step: impl FnOnce(&mut Context<'_>) -> T) -> T {
+        let (result, needs_discovery) = {
+            let mut cx = Context {
+                now: ClockReading::now(),
+                jitter: rand::random(),
+                expects_nodes: self.expects_nodes(),
+                moves_until: activity.moves_until(),
+                routes: &mut self.lock_routes(),
+                hedge_budget: &self.shared.hedge_budget,
+                count_addresses: &|endpoint| self.shared.transport.count_addresses(endpoint),
+                needs_discovery: false,
+            };
+            (step(&mut cx), cx.needs_discovery)
+        };
+        if needs_discovery {
+            self.rediscover_in_background();
+        }
+        result
+    }
+
+    /// Asks the registries for nodes while no address is known.
+    async fn wait_for_endpoints(&self, deadline: Instant) -> Result<(), Error> {
+        while self.lock_routes().has_no_endpoints()
+            && let Err(error) = self.discover_nodes(deadline).await
+        {
+            let is_refused = matches!(&error, Error::NoResponse { tried, .. }
+                if tried.iter().all(|registry| registry.kind == FailureKind::Credentials));
+            if is_refused || !self.expects_nodes() || Instant::now() + 2 * DISCOVERY_PAUSE >= deadline {
+                return Err(error);
+            }
+            sleep(DISCOVERY_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    /// Returns a future that completes when the upload of a large request has stalled.
+    fn watch_upload(&self, request: &Request, activity: &Arc<Activity>) -> BoxFuture<'_, ()> {
+        if !request.is_large() {
+            return Box::pin(pending());
+        }
+        let delay = self.shared.settings.hedge_after.min(self.shared.settings.attempt_timeout).max(RECHECK_DELAY);
+        let (activity, endpoints) = (activity.clone(), self.lock_routes().endpoints());
+        Box::pin(async move { self.shared.transport.detect_stall(&activity, &endpoints, delay).await })
     }
 
     fn expects_nodes(&self) -> bool {
@@ -278,22 +300,11 @@ impl Client {
     /// Returns whether a server that is not a node would send the same status again.
     fn is_final_status(&self, status: StatusCode) -> bool {
         match status.as_u16() {
-            // Some proxies have no route while no node is ready.
-            404 => !self.expects_nodes(),
+            // Some proxies have no route while no node is ready, or show a page of their own.
+            200..300 | 404 => !self.expects_nodes(),
             408 | 425 | 429 => false,
             other => (300..500).contains(&other),
         }
-    }
-
-    fn is_rejected_everywhere(&self, attempts: &RetryState) -> bool {
-        let endpoints = self.lock_routes().endpoints();
-        !endpoints.is_empty()
-            && endpoints.iter().all(|endpoint| {
-                attempts
-                    .rejected
-                    .get(endpoint)
-                    .is_some_and(|count| *count >= self.shared.transport.count_addresses(endpoint))
-            })
     }
 
     /// Sends a request to one node without retries, and returns the response whatever its status.
@@ -334,8 +345,13 @@ impl Client {
         deadline: Instant,
     ) -> Result<Response, AttemptError> {
         let checked;
-        let request = if self.needs_name_check(request.cluster) {
-            let cluster = Box::pin(self.check_cluster_name(node, request, deadline)).await?;
+        let needs_name_check = self.needs_name_check(request.cluster);
+        let request = if needs_name_check || self.needs_id_check(request) {
+            let cluster = if needs_name_check {
+                Box::pin(self.check_cluster_name(node, request, deadline)).await?
+            } else {
+                Box::pin(self.find_cluster_id(node, request, deadline)).await?
+            };
             checked = Box::new(Request { cluster, ..request.clone() });
             &*checked
         } else {
@@ -383,8 +399,8 @@ impl Client {
                     self.observe_revision(response.etag_revision());
                 }
                 self.refresh_members_when_due(node);
-                let absent = response.status == StatusCode::NOT_FOUND && !request.is_write && response.is_from_node();
-                if response.status.is_success() || absent {
+                let absent = response.status == StatusCode::NOT_FOUND && !request.is_write;
+                if response.is_from_node() && (response.status.is_success() || absent) {
                     return Ok(response);
                 }
                 let status = response.status;
@@ -454,193 +470,5 @@ impl Client {
             was_applied: false,
         };
         AttemptError { unsent: !may_be_applied, cause: Cause::Other, error }
-    }
-
-    /// Updates the routes after a failed attempt. Returns how long to wait before the next attempt, or `None` to give
-    /// up.
-    pub(crate) fn handle_failed_attempt(
-        &self,
-        node: &Endpoint,
-        request: &Request,
-        destination: Destination,
-        failed: &AttemptError,
-        attempts: &mut RetryState,
-    ) -> Option<Duration> {
-        let now = Instant::now();
-        let mut routes = self.lock_routes();
-        if matches!(failed.error.code(), Some(ErrorCode::NoLeader | ErrorCode::TooFewCopies))
-            && !request.waits_for_quorum
-        {
-            return None;
-        }
-        let asked = match &failed.error {
-            // Honor `Retry-After` only for an overloaded node. The header counts whole seconds, which is too long to
-            // wait for an election.
-            Error::Refused { code: ErrorCode::Overloaded, retry_after, .. } => *retry_after,
-            _ => None,
-        };
-        let backed_off =
-            |attempt| retry::backoff_delay(attempt, rand::random(), asked, self.shared.settings.attempt_timeout);
-        match attempts.decide_retry(request, &failed.error, attempts.is_outcome_unknown) {
-            RetryDecision::GiveUp => None,
-            RetryDecision::TryAnotherNode => {
-                routes.record_failure(node, now, rand::random());
-                let another = routes.has_usable_endpoint(now);
-                attempts.all_unreachable = failed.unsent && !another;
-                Some(if another { Duration::ZERO } else { backed_off(attempts.count) })
-            }
-            RetryDecision::BackOff => {
-                // This node may be on the minority side of a partition, so try another one first.
-                routes.deprioritize_endpoint(node, destination);
-                Some(backed_off(attempts.count))
-            }
-        }
-    }
-}
-
-/// An attempt that did not succeed.
-pub(crate) struct AttemptError {
-    /// Whether the request certainly reached no node.
-    unsent: bool,
-    cause: Cause,
-    pub(crate) error: Error,
-}
-
-impl AttemptError {
-    /// Returns the failure of an attempt that the same address would fail again.
-    pub(crate) fn rejected(error: Error) -> Self {
-        Self { unsent: false, cause: Cause::Rejected, error }
-    }
-
-    /// Returns the failure of an attempt that may succeed later.
-    pub(crate) fn temporary(error: Error) -> Self {
-        Self { unsent: false, cause: Cause::Other, error }
-    }
-}
-
-/// What a failed attempt says about the next attempt at the same address.
-enum Cause {
-    /// It may succeed with more time.
-    Slow,
-    /// A proxy, the TLS handshake or the check of the cluster's name would reject it again.
-    Rejected,
-    Other,
-}
-
-/// The state of one call across all its attempts.
-#[derive(Default)]
-pub(crate) struct RetryState {
-    pub(crate) count: u32,
-    /// Whether an earlier attempt of a write may have been applied. If so, the outcome is unknown until a node responds
-    /// to a retry.
-    pub(crate) is_outcome_unknown: bool,
-    /// The last moment at which a write attempt may start. A later attempt would probably time out, and turn a clean
-    /// failure into an unknown outcome. The limit no longer applies once the outcome is unknown anyway.
-    pub(crate) latest_attempt_start: Option<Instant>,
-    /// The start of the deduplication window: the send time of the earliest attempt that may have been applied or is
-    /// still in flight.
-    dedup_window_start: Option<ClockReading>,
-    /// Whether every known address has failed to accept a connection.
-    all_unreachable: bool,
-    /// How many attempts at each endpoint have failed with [`Cause::Slow`].
-    timed_out: BTreeMap<Endpoint, u32>,
-    /// The same for [`Cause::Rejected`].
-    rejected: BTreeMap<Endpoint, usize>,
-    /// The last failure of each address.
-    failures: Vec<FailedAttempt>,
-    /// The last error response from a node. If a later attempt times out, the call returns this error instead, because
-    /// it is more informative.
-    last_error_response: Option<Error>,
-}
-
-impl RetryState {
-    /// While no node responds, the network may just be slow, and the same limits would fail again.
-    pub(crate) fn timeout_factor(&self, node: &Endpoint) -> u32 {
-        self.timed_out.get(node).map_or(1, |timeouts| (timeouts + 1).min(MAX_TIMEOUT_FACTOR))
-    }
-
-    /// Returns whether the request may be sent or resent. A write may be resent only while the cluster would
-    /// deduplicate it. After that it could be applied a second time and overwrite newer data.
-    pub(crate) fn may_send(&self, request: &Request, dedup_window: Duration) -> bool {
-        !request.is_write || self.dedup_window_start.is_none_or(|since| since.elapsed() < dedup_window)
-    }
-
-    /// Decides what to do after an error. If a node rejects the session of a write that may already have been applied,
-    /// the outcome is still unknown, so the client retries on another node.
-    pub(crate) fn decide_retry(&self, request: &Request, error: &Error, may_be_applied: bool) -> RetryDecision {
-        if matches!(error, Error::Refused { was_applied: true, .. }) {
-            return RetryDecision::GiveUp;
-        }
-        match retry::decide_retry(error, request.is_idempotent, self.count) {
-            RetryDecision::GiveUp if may_be_applied && retry::is_session_rejection(error) => {
-                RetryDecision::TryAnotherNode
-            }
-            next => next,
-        }
-    }
-
-    /// Records a failed attempt. Returns the attempt's error if a server responded, and `None` if there was no
-    /// response.
-    pub(crate) fn record_failure(&mut self, node: &Endpoint, request: &Request, failed: AttemptError) -> Option<Error> {
-        self.count = self.count.saturating_add(1);
-        self.is_outcome_unknown |= request.is_write && failed.error.outcome() == Outcome::Unknown;
-        match failed.cause {
-            Cause::Slow => *self.timed_out.entry(node.clone()).or_default() += 1,
-            Cause::Rejected => *self.rejected.entry(node.clone()).or_default() += 1,
-            Cause::Other => {}
-        }
-        match failed.error {
-            Error::NoResponse { tried, .. } => {
-                self.failures.retain(|old| *old.endpoint != **node);
-                self.failures.extend(tried);
-                None
-            }
-            error => {
-                self.timed_out.clear();
-                self.last_error_response = Some(error.clone());
-                Some(error)
-            }
-        }
-    }
-
-    /// Returns the error for the whole call.
-    fn into_error(self, last: Option<Error>) -> Error {
-        let error = last
-            .or(self.last_error_response)
-            .unwrap_or(Error::NoResponse { outcome: Outcome::NotApplied, tried: self.failures });
-        if self.is_outcome_unknown { error.with_unknown_outcome() } else { error }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use muster_test_support::stand_in::{Action, StandIn};
-
-    use super::*;
-
-    /// The outcome of a call to a cluster that recognises no retry, and how often it was sent.
-    async fn asked(behaviour: &Action, call: impl AsyncFn(&Client) -> Error) -> (Outcome, usize) {
-        let nodes = [StandIn::start(behaving(behaviour)).await, StandIn::start(behaving(behaviour)).await];
-        let builder = Client::builder().discovery(false).endpoints(nodes.iter().map(|node| node.address.as_str()));
-        let short = Duration::from_millis(400);
-        let mut client = builder.timeout(short).hedge_after(Duration::from_millis(20)).build().unwrap();
-        Arc::get_mut(&mut client.shared).unwrap().settings.dedup_window = Duration::ZERO;
-        let outcome = call(&client).await.outcome();
-        (outcome, nodes.iter().map(|node| node.kv().len()).sum())
-    }
-
-    fn behaving(action: &Action) -> impl Fn(&muster_test_support::stand_in::Request) -> Action + Send + Sync + 'static {
-        let action = action.clone();
-        move |_| action.clone()
-    }
-
-    #[tokio::test]
-    async fn a_write_is_not_sent_again_once_the_cluster_may_have_forgotten_it() {
-        let write = async |client: &Client| client.put("k", "v").await.unwrap_err();
-        assert_eq!(asked(&Action::BreakOff, write).await, (Outcome::Unknown, 1));
-        assert_eq!(asked(&Action::Hang, write).await, (Outcome::Unknown, 1), "nor beside the first");
-        let read = async |client: &Client| client.get("k").await.unwrap_err();
-        assert!(asked(&Action::BreakOff, read).await.1 > 1, "a read may be");
-        assert!(asked(&Action::Hang, read).await.1 > 1);
     }
 }

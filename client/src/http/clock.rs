@@ -20,7 +20,21 @@ impl ClockReading {
     /// Returns the time elapsed since this reading, according to whichever clock has advanced more. If the wall clock
     /// has jumped forward, the result is too high, which is safe for a deadline.
     pub(crate) fn elapsed(self) -> Duration {
-        self.monotonic.elapsed().max(self.wall.elapsed().unwrap_or_default())
+        Self::now().duration_since(self)
+    }
+
+    /// Like [`Self::elapsed`], but from `earlier` until this reading.
+    pub(crate) fn duration_since(self, earlier: Self) -> Duration {
+        (self.monotonic - earlier.monotonic).max(self.wall.duration_since(earlier.wall).unwrap_or_default())
+    }
+
+    pub(crate) fn instant(self) -> Instant {
+        self.monotonic
+    }
+
+    #[cfg(test)]
+    pub(crate) fn after(self, time: Duration) -> Self {
+        Self { monotonic: self.monotonic + time, wall: self.wall + time }
     }
 }
 

@@ -105,17 +105,20 @@ impl Freshness {
         self.consistency.unwrap_or(if is_bounded { Consistency::Local } else { client.consistency() })
     }
 
-    /// Adds the freshness requirements to `target` as query parameters. With read-your-writes, a local read also
-    /// requires the highest revision that the client has seen.
-    pub(crate) fn add_to_query(self, target: RequestTarget, client: &Client) -> RequestTarget {
-        let (settings, consistency) = (&client.shared.settings, self.consistency(client));
-        let seen = if settings.read_your_writes && consistency == Consistency::Local { client.revision() } else { 0 };
-        let least = self.min_revision.unwrap_or(0).max(seen);
-        target
+    /// Returns a read of `target` with these requirements. With read-your-writes, a local read also requires
+    /// the highest revision that the client has seen.
+    pub(crate) fn to_request(self, target: RequestTarget, client: &Client) -> Request {
+        let consistency = self.consistency(client);
+        let target = target
             .with_optional_query("revision", self.revision)
             .with_query("consistency", consistency)
-            .with_optional_query("max_staleness", self.max_staleness.map(Span))
-            .with_optional_query("min_revision", (least > 0).then_some(least))
+            .with_optional_query("max_staleness", self.max_staleness.map(Span));
+        Request {
+            may_wait_on_node: true,
+            min_revision: self.min_revision.unwrap_or(0),
+            reads_own_writes: client.shared.settings.read_your_writes && consistency == Consistency::Local,
+            ..Request::get(target.into_string())
+        }
     }
 }
 
@@ -223,8 +226,7 @@ impl Client {
         freshness: Freshness,
         within: Option<Duration>,
     ) -> Result<Response, Error> {
-        let request =
-            Request { may_wait_on_node: true, ..Request::get(freshness.add_to_query(target, self).into_string()) };
+        let request = freshness.to_request(target, self);
         let response = self.send_with_retries(&request, Destination::Any, within).await?;
         if freshness.consistency(self) == Consistency::Linearizable || response.header_text(header::LEADER).is_some() {
             return Ok(response);
@@ -267,7 +269,8 @@ impl Client {
     /// Repeats a read on the nodes other than `leaderless`, and moves the client to the first one that has a leader.
     async fn read_from_node_with_leader(&self, request: Request, leaderless: &str) -> Option<Response> {
         let others = self.lock_routes().begin_search_for_leader(leaderless, Instant::now());
-        let (request, deadline) = (Request { cluster: self.cluster_id(), ..request }, Instant::now() + SEARCH_TIMEOUT);
+        let request = Request { cluster: self.cluster_id(), min_revision: self.min_revision_for(&request), ..request };
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
         let ask = async |node: &Endpoint| {
             let request = Request { activity: Arc::default(), ..request.clone() };
             let response = self.send_attempt(node, &request, Destination::Leader, deadline).await.ok();
@@ -353,20 +356,18 @@ mod tests {
         client
     }
 
-    fn target(client: &Client, freshness: Freshness) -> String {
-        freshness.add_to_query(RequestTarget::new("/"), client).into_string()
-    }
-
     #[test]
     fn every_read_names_its_consistency_and_a_local_one_asks_for_what_was_seen_before() {
         let unset = Freshness::default();
-        for (session, freshness, query) in [
-            (true, unset, "consistency=linearizable"),
-            (true, Freshness::LOCAL, "consistency=local&min_revision=7"),
-            (true, Freshness { min_revision: Some(9), ..unset }, "consistency=local&min_revision=9"),
-            (false, Freshness::LOCAL, "consistency=local"),
+        for (session, freshness, query, revision) in [
+            (true, unset, "/?consistency=linearizable", 0),
+            (true, Freshness::LOCAL, "/?consistency=local", 7),
+            (true, Freshness { min_revision: Some(9), ..unset }, "/?consistency=local", 9),
+            (false, Freshness::LOCAL, "/?consistency=local", 0),
         ] {
-            assert_eq!(target(&client(session), freshness), format!("/?{query}"));
+            let client = client(session);
+            let request = freshness.to_request(RequestTarget::new("/"), &client);
+            assert_eq!((request.target.as_str(), client.min_revision_for(&request)), (query, revision));
         }
     }
 }

@@ -276,12 +276,11 @@ impl ReconnectingWatch {
             let target = target
                 .with_optional_query("previous", self.previous.then_some(true))
                 .with_query("progress", Span(PROGRESS_INTERVAL));
-            let target = match self.from {
-                Some(from) => target.with_query("start_revision", from),
-                None => Freshness::LOCAL.add_to_query(target, &self.client),
+            let request = match self.from {
+                Some(from) => Request::get(target.with_query("start_revision", from).into_string()),
+                None => Freshness::LOCAL.to_request(target, &self.client),
             };
-            let request =
-                Request { may_wait_on_node: true, streams_response: true, ..Request::get(target.into_string()) };
+            let request = Request { may_wait_on_node: true, streams_response: true, ..request };
             let error = match self.client.send_with_retries(&request, Destination::Any, None).await {
                 Ok(mut response) => match response.body_stream.take() {
                     Some(body) if response.is_from_node() => {

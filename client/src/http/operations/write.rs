@@ -117,8 +117,11 @@ impl WriteBuilder {
         if let Some(ticket) = ticket {
             let length = target.len();
             append_query_param(&mut target, session::PARAMETER, ticket.id());
-            let request =
-                Request { headers: self.headers.clone(), ..build_write_request(&self.method, &target, &self.body) };
+            let request = Request {
+                headers: self.headers.clone(),
+                has_session: true,
+                ..build_write_request(&self.method, &target, &self.body)
+            };
             match self.client.send_with_retries(&request, Destination::Leader, self.timeout).await {
                 Err(error) if error.outcome() == Outcome::NotApplied && retry::is_session_rejection(&error) => {
                     self.client.shared.session.record_rejection();

@@ -1,5 +1,6 @@
 //! Decides which node gets a request, when to retry or hedge it, and what a client remembers between calls.
 
+pub(crate) mod call;
 pub(crate) mod discovery;
 pub(crate) mod hedge;
 mod name;

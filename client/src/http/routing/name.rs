@@ -1,4 +1,4 @@
-//! Checks the cluster name that the application has given.
+//! Checks the cluster name that the application has given, or else finds the cluster's id before a first write.
 //!
 //! ```text
 //! GET /livez ──> the node's cluster id and name ──> every request carries that id ──> other clusters refuse it
@@ -12,13 +12,14 @@ use serde::Deserialize;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::call::AttemptError;
 use super::discovery::REFRESH_INTERVAL;
 use super::pin::read_sighting;
 use super::routes::{Destination, Endpoint};
 use crate::api::{ErrorCode, Outcome, header};
-use crate::http::client::{AttemptError, Client};
+use crate::http::client::Client;
 use crate::http::error::Error;
-use crate::http::transport::{AttemptTimeouts, Request, Response};
+use crate::http::transport::{AttemptTimeouts, Request, Response, SendError};
 
 /// The part of `/cluster/health` that the check needs.
 #[derive(Deserialize)]
@@ -30,6 +31,32 @@ impl Client {
     /// Returns whether a request that names `cluster` must wait for [`Self::check_cluster_name`].
     pub(crate) fn needs_name_check(&self, cluster: Option<Uuid>) -> bool {
         self.shared.settings.checks_cluster_name && cluster.is_none_or(|id| !self.shared.pin.has_name(id))
+    }
+
+    /// Returns whether `request` must wait for [`Self::find_cluster_id`]. The endpoints may belong to different clusters,
+    /// and each would apply a copy of a write that names none.
+    pub(crate) fn needs_id_check(&self, request: &Request) -> bool {
+        request.cluster.is_none() && request.is_write && self.lock_routes().endpoints().len() > 1
+    }
+
+    /// Returns the id of the client's cluster. A client without one takes that of `node`, if the node has a cluster.
+    pub(crate) async fn find_cluster_id(
+        &self,
+        node: &Endpoint,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<Option<Uuid>, AttemptError> {
+        if self.cluster_id().is_none() {
+            let liveness = Request { timeout_factor: request.timeout_factor, ..Request::get("/livez".to_owned()) };
+            let response = match self.send_check(node, &liveness, deadline).await {
+                Ok(response) => response,
+                lost => self.handle_attempt_result(node, &liveness, Destination::Any, deadline, lost).await?,
+            };
+            if let Some(sighting) = read_sighting(&response) {
+                self.follow(&sighting);
+            }
+        }
+        Ok(self.cluster_id())
     }
 
     /// Returns whether a response to `/livez` shows that the node has another name than the given one.
@@ -100,11 +127,7 @@ impl Client {
         request: &Request,
         deadline: Instant,
     ) -> Result<Response, AttemptError> {
-        // The limit keeps a retry that waits for this check within the time for which the cluster deduplicates it.
-        let left = deadline.saturating_duration_since(Instant::now()).min(REFRESH_INTERVAL);
-        let first_byte =
-            if request.ignores_attempt_timeout { left } else { left.min(self.shared.settings.attempt_timeout) };
-        match self.shared.transport.send(node, request, AttemptTimeouts { first_byte, last_byte: left }).await {
+        match self.send_check(node, request, deadline).await {
             Ok(response) if response.status.is_success() => Ok(response),
             sent => {
                 // A node's 404 would count as a result of a read.
@@ -113,6 +136,14 @@ impl Client {
                 Err(AttemptError::rejected(absent.invalid_response_error(false, reason)))
             }
         }
+    }
+
+    async fn send_check(&self, node: &Endpoint, request: &Request, deadline: Instant) -> Result<Response, SendError> {
+        // The limit keeps a retry that waits for this check within the time for which the cluster deduplicates it.
+        let left = deadline.saturating_duration_since(Instant::now()).min(REFRESH_INTERVAL);
+        let first_byte =
+            if request.ignores_attempt_timeout { left } else { left.min(self.shared.settings.attempt_timeout) };
+        self.shared.transport.send(node, request, AttemptTimeouts { first_byte, last_byte: left }).await
     }
 }
 

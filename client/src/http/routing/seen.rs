@@ -39,6 +39,11 @@ impl SeenRevision {
 }
 
 impl Client {
+    /// Returns the revision that an attempt of `request` must ask for now. After a rollback, a retry asks for less.
+    pub(crate) fn min_revision_for(&self, request: &Request) -> u64 {
+        request.min_revision.max(if request.reads_own_writes { self.revision() } else { 0 })
+    }
+
     /// Checks in the background whether the cluster was rolled back, after `node` failed to catch up to the
     /// highest revision that this client has seen. If the cluster's latest revision is lower, the client continues from
     /// that revision.

@@ -79,6 +79,12 @@ pub(crate) struct Request {
     pub(crate) may_wait_on_node: bool,
     /// Whether the request is idempotent, and so may be sent twice.
     pub(crate) is_idempotent: bool,
+    /// Whether the write has a number in the client's session.
+    pub(crate) has_session: bool,
+    /// The revision that the node must reach before it responds, or 0.
+    pub(crate) min_revision: u64,
+    /// Whether the node must also reach the highest revision that the client has seen when an attempt starts.
+    pub(crate) reads_own_writes: bool,
     /// Whether a retry must state how long ago the first attempt was sent, which nodes need to deduplicate ring writes.
     /// Such a request is never hedged.
     pub(crate) sends_age_on_retry: bool,
@@ -110,6 +116,9 @@ impl Request {
             is_write: false,
             may_wait_on_node: false,
             is_idempotent: true,
+            has_session: false,
+            min_revision: 0,
+            reads_own_writes: false,
             sends_age_on_retry: false,
             ignores_attempt_timeout: false,
             waits_for_quorum: true,
@@ -477,6 +486,9 @@ impl Transport {
         limits: StepLimits,
     ) -> reqwest::RequestBuilder {
         let mut target = request.target.clone();
+        if request.min_revision > 0 {
+            append_query_param(&mut target, "min_revision", request.min_revision);
+        }
         if let Some(first_sent) = request.first_sent {
             append_query_param(&mut target, "sent_before", format_args!("{}ms", first_sent.elapsed().as_millis() + 1));
         }

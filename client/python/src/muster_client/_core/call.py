@@ -301,8 +301,8 @@ class Call:
 
     def _is_final_status(self, status: int) -> bool:
         """Returns whether a server that is not a node would send the same status again."""
-        if status == 404:
-            # Some proxies have no route while no node is ready.
+        if status == 404 or 200 <= status < 300:
+            # Some proxies have no route while no node is ready, or show a page of their own.
             return not self._expects_nodes()
         return 300 <= status < 500 and status not in (408, 425, 429)
 

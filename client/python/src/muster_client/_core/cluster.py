@@ -169,6 +169,13 @@ class Cluster:
         """Returns whether a request for `cluster_id` must wait until a node has confirmed the cluster's name."""
         return self.settings.checks_cluster_name and (cluster_id is None or cluster_id != self.named_id)
 
+    def needs_id_check(self, request: Request[object]) -> bool:
+        """Returns whether a request must wait until a node has told its cluster's id.
+
+        The endpoints may belong to different clusters, and each would apply a copy of a write that names none.
+        """
+        return request.cluster_id is None and request.writes and len(self.routes.endpoints) > 1
+
     def check_not_replaced(self, used_id: str | None, *, in_background: bool) -> None:
         """Raises `ClusterReplacedError` if an operation has so far used another cluster than the current one.
 

@@ -17,7 +17,7 @@ from .connection import PIECE, Connection
 from .credentials import Credentials
 from .discovery import Discovery
 from .host import check_threads_can_run
-from .name import check_cluster_name
+from .name import add_cluster_id, check_cluster_name
 from .probe import detect_stall
 from .tasks import Signal, TimeLimitError, abandon, acquire_permit, now, race, spawn
 from .thread import current_thread
@@ -202,6 +202,8 @@ class Engine:
         deadline = now() + attempt.timeout
         if self.cluster.needs_name_check(attempt.request.cluster_id):
             attempt = await check_cluster_name(self.cluster, self.transport, attempt)
+        elif self.cluster.needs_id_check(attempt.request):
+            attempt = await add_cluster_id(self.cluster, self.transport, attempt)
         response, connection = await self.transport.send(attempt)
         if sighting := Sighting.from_response(response):
             self.cluster.follow(sighting)

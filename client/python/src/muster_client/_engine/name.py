@@ -1,4 +1,4 @@
-"""Checks the cluster name that the application has given.
+"""Checks the cluster name that the application has given, or else finds the cluster's id before a first write.
 
     GET /livez --> the node's cluster id and name --> every request carries that id --> other clusters refuse it
 
@@ -62,4 +62,26 @@ async def check_cluster_name(cluster: Cluster, transport: Transport, attempt: At
     cluster.follow_named(sighting)
     if cluster.id != sighting.cluster_id or attempt.request.cluster_id not in (None, cluster.id):
         raise UnavailableError(cluster.describe_foreign_node(response), code="wrong_cluster")
+    return replace(attempt, request=replace(attempt.request, cluster_id=cluster.id), timeout=deadline - now())
+
+
+async def add_cluster_id(cluster: Cluster, transport: Transport, attempt: Attempt) -> Attempt:
+    """Returns the attempt with the id of the client's cluster. A client without one takes that of the attempt's node.
+
+    Raises:
+        NoResponseError: The node has not responded. The attempt's request was not sent.
+    """
+    deadline = now() + attempt.timeout
+    if cluster.id is None:
+        request = Request(path="/livez", decode=lambda _: None)
+        timeout = min(attempt.timeout, MAX_WAIT)
+        try:
+            response, _ = await transport.send(
+                replace(attempt, request=request, head_timeout=attempt.step_timeout, timeout=timeout)
+            )
+        except NoResponseError as error:
+            error.is_preliminary = True
+            raise
+        if sighting := Sighting.from_response(response):
+            cluster.follow(sighting)
     return replace(attempt, request=replace(attempt.request, cluster_id=cluster.id), timeout=deadline - now())
