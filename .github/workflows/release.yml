@@ -42,7 +42,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: python3 -m pip wheel --no-deps --wheel-dir wheel ./client/python
+      - run: pipx run build --outdir wheel client/python
       - name: Check that the wheel has the version of the tag
         run: ls wheel/*-"${GITHUB_REF_NAME#v}"-*.whl
       - uses: actions/upload-artifact@v4
