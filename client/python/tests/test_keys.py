@@ -153,6 +153,17 @@ def test_an_applied_transaction_without_results_is_not_reported_as_refused(
     assert client.delete(key)
 
 
+def test_an_operation_finds_its_result(client: Client, key: str) -> None:
+    before, count, after = Operation.get(key), Operation.increment(key, 4), Operation.get(key)
+    result = client.txn(then=iter([before, count, after]), otherwise=[Operation.delete(key)])
+    assert (result[before], result[count], result[after]) == (None, 4, client.get(key))
+    assert result[Operation.increment(key, 4)] == 4
+    for ambiguous_or_skipped in (Operation.get(key), Operation.delete(key)):
+        with pytest.raises(KeyError, match="ran `then`"):
+            result[ambiguous_or_skipped]
+    assert client.txn(when=[Condition.absent(key)], then=[count], otherwise=[before])[before] == client.get(key)
+
+
 def test_transactions(client: Client, key: str) -> None:
     first = client.put(key + "a", "1")
     result = client.txn(
@@ -270,6 +281,11 @@ def _describe_api(cls: type) -> dict[str, list[str]]:
     return {
         name: list(inspect.signature(member).parameters) if callable(member) else [] for name, member in members.items()
     }
+
+
+def test_the_license_is_that_of_the_workspace() -> None:
+    # It is a copy, because a source package cannot have a link that leaves its directory.
+    assert (PACKAGE_DIR / "LICENSE").read_text() == (PACKAGE_DIR.parents[1] / "LICENSE").read_text()
 
 
 def test_the_version_is_that_of_the_workspace() -> None:

@@ -1,6 +1,6 @@
 """Never runs. mypy must accept each line without an ignore, and it reports an ignore that is not needed."""
 
-from muster_client import AsyncClient, Client
+from muster_client import AsyncClient, Client, Operation
 
 
 def use_blocking_client(client: Client) -> list[str]:
@@ -16,6 +16,17 @@ def use_blocking_client(client: Client) -> list[str]:
     if entry := client.ring.get("k"):
         texts.append(entry.value.decode())
     return texts + [sibling.value.decode() for sibling in client.ring.siblings("k") if sibling]
+
+
+def use_transaction(client: Client, more: list[Operation]) -> str:
+    count, read, page = Operation.increment("n"), Operation.get("k"), Operation.list("p")
+    operations = [count, read, page, *more]
+    result = client.txn(then=operations)
+    result[count].revision  # type: ignore[attr-defined]  # noqa: B018
+    result[read].text  # type: ignore[union-attr]  # noqa: B018
+    result[0]  # type: ignore[index]
+    entry = result[read]
+    return entry.text if entry and result[count] > 3 else result[page].entries[0].text
 
 
 async def use_async_client(client: AsyncClient) -> list[str]:

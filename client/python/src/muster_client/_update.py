@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar, cast
+from typing import TypeVar
 
 from ._base import EngineUser
 from ._core import arguments, kv
@@ -58,8 +58,8 @@ def update(
         expires = False
         while True:
             # A transaction goes to the leader like the write, and is linearizable whatever the client's setting.
-            read = yield from send(txn(then=[Operation.get(key)]))
-            entry = cast(Entry | None, read.results[0])
+            read = Operation.get(key)
+            entry = (yield from send(txn(then=[read])))[read]
             cluster_id = engine.cluster.id
             if entry:
                 expires = entry.lease is not None

@@ -3,7 +3,12 @@
 import json
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, cast
+
+if TYPE_CHECKING:
+    from ._core.txn import Operation
+
+_T = TypeVar("_T")
 
 Key: TypeAlias = str | bytes
 """A key or a prefix. Results have `str` keys, in which non-UTF-8 bytes are surrogate escapes, as in file names."""
@@ -158,6 +163,8 @@ class Page:
 class TxnResult:
     """The result of a transaction. It is false if a condition did not hold.
 
+    `result[operation]` is the result of one operation, with the type of that operation.
+
     Attributes:
         succeeded: Whether all conditions held, so that `then` ran instead of `otherwise`.
         revision: The revision that all writes share. Without writes, the revision at which the transaction read.
@@ -167,9 +174,23 @@ class TxnResult:
     succeeded: bool
     revision: int
     results: tuple[PutResult | DeleteResult | Entry | Page | int | None, ...]
+    _operations: "tuple[Operation, ...]" = field(default=(), repr=False, compare=False)
 
     def __bool__(self) -> bool:
         return self.succeeded
+
+    def __getitem__(self, operation: "Operation[_T]") -> _T:
+        """Returns the result of an operation, or raises `KeyError` unless that operation ran exactly once."""
+        ran = list(enumerate(self._operations))
+        # Equal operations can have different results, such as a get before and after a put.
+        found = [at for at, it in ran if it is operation] or [at for at, it in ran if it == operation]
+        if len(found) != 1:
+            branch = "then" if self.succeeded else "otherwise"
+            raise KeyError(f"the transaction ran `{branch}`, which has this operation {len(found)} times")
+        return cast(_T, self.results[found[0]])
+
+    # Without this, Python would iterate by calling `__getitem__` with 0, 1 and so on.
+    __iter__ = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Generic, Literal, TypeAlias
 
 from ..errors import InvalidArgumentError
 from ..types import DeleteResult, Duration, Entry, Key, Page, PutResult, TxnResult, Value
@@ -13,6 +13,16 @@ from .codec import Json
 from .kv import check_prefix_to_delete, idempotency_headers, optional_timeout
 from .messages import Kind, Request, Response
 from .paging import MAX_PAGE_SIZE
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    # The default lets `Operation` stand for any operation. Python has defaults only since 3.13.
+    Result_co = TypeVar("Result_co", covariant=True, default=object)
+else:
+    from typing import TypeVar
+
+    Result_co = TypeVar("Result_co", covariant=True)
 
 Relation: TypeAlias = Literal["==", "!=", "<", ">"]
 
@@ -66,8 +76,11 @@ class Condition:
 
 
 @dataclass(frozen=True, slots=True)
-class Operation:
-    """An operation of a transaction. The arguments mean the same as in the client's methods of the same names."""
+class Operation(Generic[Result_co]):
+    """An operation of a transaction. The arguments mean the same as in the client's methods of the same names.
+
+    Keep the object to look up its result, with the right type: `result[operation]`.
+    """
 
     _json: Json
 
@@ -80,7 +93,7 @@ class Operation:
         ttl: Duration | None = None,
         lease: HasLeaseId | str | None = None,
         content_type: str | None = None,
-    ) -> "Operation":
+    ) -> "Operation[PutResult]":
         """Writes a key, and gives a `PutResult`. No other operation of the branch may write or delete that key."""
         body, content_type = arguments.encode_content(value, json, content_type)
         fields = {"key": _key_to_json(key), **codec.value_to_json(body)}
@@ -89,29 +102,31 @@ class Operation:
         return Operation({"put": {**fields, **arguments.format_expiry(ttl, lease)}})
 
     @staticmethod
-    def increment(key: Key, by: int = 1, *, ttl: Duration | None = None) -> "Operation":
+    def increment(key: Key, by: int = 1, *, ttl: Duration | None = None) -> "Operation[int]":
         """Adds to the number in a key, and gives the sum. No other operation of the branch may change that key."""
         fields = {"key": _key_to_json(key), "by": arguments.check_integer("by", by, -(2**63), 2**63 - 1)}
         return Operation({"increment": {**fields, **arguments.format_expiry(ttl, None)}})
 
     @staticmethod
-    def delete(key: Key) -> "Operation":
+    def delete(key: Key) -> "Operation[DeleteResult]":
         """Deletes a key, and gives a `DeleteResult`."""
         return Operation({"delete": {"key": _key_to_json(key)}})
 
     @staticmethod
-    def delete_prefix(prefix: Key, *, all: bool = False) -> "Operation":
+    def delete_prefix(prefix: Key, *, all: bool = False) -> "Operation[DeleteResult]":
         """Deletes all keys with a prefix, and gives a `DeleteResult`."""
         encoded = check_prefix_to_delete(prefix, all)
         return Operation({"delete_prefix": {"prefix": codec.key_to_json(encoded), "all": not encoded}})
 
     @staticmethod
-    def get(key: Key) -> "Operation":
+    def get(key: Key) -> "Operation[Entry | None]":
         """Reads a key, and gives an `Entry` or `None`."""
         return Operation({"get": {"key": _key_to_json(key)}})
 
     @staticmethod
-    def list(prefix: Key, *, start_after: Key | None = None, limit: int = 100, keys_only: bool = False) -> "Operation":
+    def list(
+        prefix: Key, *, start_after: Key | None = None, limit: int = 100, keys_only: bool = False
+    ) -> "Operation[Page]":
         """Reads up to `limit` keys with a prefix, at most 1,000, and gives a `Page`."""
         fields = {
             "prefix": codec.key_to_json(arguments.encode_prefix(prefix)),
@@ -143,6 +158,7 @@ def txn(
         NotFoundError: The lease of a put has ended.
         ConflictError: The value or the sum of an increment is not a signed 64-bit integer.
     """
+    then, otherwise = tuple(then), tuple(otherwise)
     body = {
         "if": _collect_json("when", when, Condition),
         "then": _collect_json("then", then, Operation),
@@ -157,7 +173,7 @@ def txn(
         kind=Kind.READ if only_reads else Kind.WRITE,
         to_leader=True,
         timeout=optional_timeout(timeout),
-        decode=_decode_txn,
+        decode=lambda response: _decode_txn(response, then, otherwise),
     )
 
 
@@ -184,10 +200,11 @@ def _compare(key: Key, is_prefix: bool, relation: Relation, field: Json) -> Cond
     return Condition({**subject, **field, "is": _RELATIONS[relation]})
 
 
-def _decode_txn(response: Response) -> TxnResult:
+def _decode_txn(response: Response, then: tuple[Operation, ...], otherwise: tuple[Operation, ...]) -> TxnResult:
     body = response.json()
     results = tuple(_decode_result(result, body["revision"]) for result in body["results"])
-    return TxnResult(succeeded=body["succeeded"], revision=body["revision"], results=results)
+    operations = then if body["succeeded"] else otherwise
+    return TxnResult(succeeded=body["succeeded"], revision=body["revision"], results=results, _operations=operations)
 
 
 def _decode_result(result: Json, revision: int) -> PutResult | DeleteResult | Entry | Page | int | None:
