@@ -36,13 +36,13 @@ async fn reads_and_listings_return_the_remaining_ttl_on_request() {
     let follower = 1 - cluster.leader().await;
     let (client, endpoint) = (client_of(&cluster, follower), cluster.endpoint(follower));
     let lease = client.lease(2 * HOUR).await.unwrap();
-    client.put("a", "1").ttl(HOUR).await.unwrap();
-    client.put("b", "2").lease(lease.id()).await.unwrap();
-    client.put("c", "3").await.unwrap();
-    client.put("d", "4").lease(lease.id()).await.unwrap();
-    let revision = client.put("e", "5").ttl(3 * HOUR).await.unwrap().revision;
+    client.put("k/a", "1").ttl(HOUR).await.unwrap();
+    client.put("k/b", "2").lease(lease.id()).await.unwrap();
+    client.put("k/c", "3").await.unwrap();
+    client.put("k/d", "4").lease(lease.id()).await.unwrap();
+    let revision = client.put("k/e", "5").ttl(3 * HOUR).await.unwrap().revision;
 
-    let page = client.list("").with_ttl().await.unwrap().next_page().await.unwrap().unwrap();
+    let page = client.list("k/").with_ttl().await.unwrap().next_page().await.unwrap().unwrap();
     assert_eq!(Vec::from_iter(page.iter().map(|entry| hours(entry.ttl))), [Some(1), Some(2), None, Some(2), Some(3)]);
     for listed in page {
         assert_eq!(hours(client.get(&listed.key).with_ttl().await.unwrap().unwrap().ttl), hours(listed.ttl));
@@ -51,21 +51,21 @@ async fn reads_and_listings_return_the_remaining_ttl_on_request() {
     assert_eq!(client.get("absent").with_ttl().await.unwrap(), None);
 
     // Overwriting a key ends the TTL of the old version.
-    client.put("e", "6").ttl(HOUR).await.unwrap();
-    assert_eq!(client.get("e").revision(revision).with_ttl().await.unwrap().unwrap().ttl, Some(Duration::ZERO));
+    client.put("k/e", "6").ttl(HOUR).await.unwrap();
+    assert_eq!(client.get("k/e").revision(revision).with_ttl().await.unwrap().unwrap().ttl, Some(Duration::ZERO));
 
     let table = muster(&["list", "--with-ttl", "--endpoint", &endpoint]).await.exits(0).out;
     assert_eq!(Vec::from_iter(table.split_whitespace().take(4)), ["KEY", "REVISION", "TTL", "VALUE"]);
-    assert_eq!(muster(&["get", "c", "--with-ttl", "-o", "plain", "--endpoint", &endpoint]).await.line(), "c\t3\t-");
-    let json = muster(&["get", "a", "--with-ttl", "-o", "json", "--endpoint", &endpoint]).await.exits(0).json();
+    assert_eq!(muster(&["get", "k/c", "--with-ttl", "-o", "plain", "--endpoint", &endpoint]).await.line(), "k/c\t3\t-");
+    let json = muster(&["get", "k/a", "--with-ttl", "-o", "json", "--endpoint", &endpoint]).await.exits(0).json();
     assert_eq!(hours(json["ttl_ms"].as_u64().map(Duration::from_millis)), Some(1));
 
     // Without a quorum, a TTL is unknown. It is neither absent nor zero.
     cluster.nodes[1 - follower].kill();
     let url = |path| cluster.nodes[follower].url(&format!("{path}with_ttl=true&consistency=local&timeout=50ms"));
-    cluster.http.get(url("/kv/a?")).expect(503).await;
+    cluster.http.get(url("/kv/k/a?")).expect(503).await;
     cluster.http.get(url("/kv?")).expect(503).await;
-    cluster.http.get(url("/kv?prefix=c&")).ok().await;
+    cluster.http.get(url("/kv?prefix=k/c&")).ok().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
