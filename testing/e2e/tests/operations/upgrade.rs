@@ -300,7 +300,7 @@ async fn old_and_new_nodes_give_the_same_history_of_a_prefix() {
     cluster.nodes[0].process.run_as(binaries::program("muster-node"));
     cluster.nodes[0].start().await;
     cluster.settled().await;
-    let history = async |node| {
+    let history = async |node: usize| {
         let args = ["history", "--prefix", "h/", "--limit", "4", "--diff", "-o", "json"];
         let output = muster(&[&["-e", &cluster.nodes[node].url("")], &args[..]].concat()).await.exits(0);
         (output.out, output.err)
