@@ -237,7 +237,7 @@ impl Engine {
         let status = self.shared.status.lock();
         let mut view = status.view.clone();
         if access == TableAccess::CacheOnly {
-            // Whoever drops a replaced table last deletes its file, which blocks.
+            // The last snapshot that drops a replaced table deletes its file, which blocks.
             view.tables = Arc::new(view.tables.without_files());
         }
         Snapshot { view, access, values: self.value_log().view(), shared: self.shared.clone() }

@@ -57,7 +57,7 @@ pub(super) async fn get_key_history(
     drop(permit);
     allow()?;
     let (changes, more) = &reading.data;
-    let next = changes.last().filter(|_| *more).map(|last| last.revision - 1);
+    let next = if *more { changes.last().map(|last| last.revision - 1) } else { None };
     let mut response = response::reserved_json(&History { events: to_api_events(changes), next }, &reservation)?;
     response::set_freshness_headers(response.headers_mut(), &reading);
     Ok(response)

@@ -6,7 +6,7 @@
 //!          this search                                             the walk back, see `versions`
 //! ```
 //!
-//! The walk back is short for a key that is rarely written, and this search for a busy one. Nobody knows which applies,
+//! The walk back is short for a key that is rarely written, and this search for a busy one. A read cannot tell which applies,
 //! so the two take turns: the search may cost as much as the walk has cost so far. All keys of a scan share one search.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -107,8 +107,10 @@ impl<'a> ForwardSearch<'a> {
         reader.budget.check_may_block()?;
         let (log, history) = (reader.generation.engine()?.event_log(), reader.history());
         let Some(mut start) = self.address else {
-            let first = log.find_revision(self.revision + 1).filter(|_| self.revision + 1 >= history.complete_from);
-            return Ok(first.map(|first| first.address));
+            if self.revision + 1 < history.complete_from {
+                return Ok(None);
+            }
+            return Ok(log.find_revision(self.revision + 1).map(|first| first.address));
         };
         let keys = match self.keys {
             Some(keys) => Keys::Range { start: self.first_key.clone(), end: Span::from_keys(keys).end },
