@@ -1,6 +1,7 @@
 """Real servers on loopback, a faulty proxy in front of a node, and waiting for conditions."""
 
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -76,7 +77,7 @@ def python_process(endpoint: str, *arguments: str | Path) -> Iterator["subproces
             process.kill()
 
 
-def run_program(node: "Server", program: str) -> str:
+def run_program(node: "Server | Proxy", program: str) -> str:
     """Returns the output of a program, which must not print any error."""
     with python_process(node.address, "-W", "ignore::DeprecationWarning", "-c", program) as process:
         output, errors = process.communicate()
@@ -208,6 +209,8 @@ class Proxy:
         cut_after: Closes a connection once it has forwarded this many bytes of responses.
         flowing: While it is clear, responses are held back, and the connections stay open.
         is_dropping_requests: While it is set, requests vanish, and the connections stay open.
+        is_dropping_new_connections: While it is set, new connections stay open, but their requests vanish.
+        targets: The addresses for the next connections.
         has_backend: While it is false, each request gets a 502, and its connection stays open.
         faults: How often a connection was closed on purpose.
     """
@@ -221,13 +224,15 @@ class Proxy:
         self.flowing = threading.Event()
         self.flowing.set()
         self.is_dropping_requests = False
+        self.is_dropping_new_connections = False
         self.has_backend = True
         self.faults = 0
         self._silenced: list[socket.socket] = []
+        self._deafened: list[socket.socket] = []
+        self._last_requests: dict[socket.socket, bytes] = {}
         self.requests = bytearray()
         self.dropped = bytearray()
-        target_host, _, target_port = target.partition(":")
-        self._target = (target_host, int(target_port))
+        self.targets: Iterator[str] = itertools.repeat(target)
         self._listener = socket.create_server((host, port))
         self._sockets = [self._listener]
         self.address = f"{host}:{self._listener.getsockname()[1]}"
@@ -250,6 +255,11 @@ class Proxy:
         """Drops all further requests on the connections that are open now, like a balancer whose node has frozen."""
         self._silenced = list(self._sockets)
 
+    def drop_responses_to(self, marker: bytes) -> int:
+        """Silences the connections whose last request contains `marker`, like a firewall, and returns their number."""
+        self._deafened = [client for client, request in self._last_requests.copy().items() if marker in request]
+        return len(self._deafened)
+
     def _accept_connections(self) -> None:
         with contextlib.suppress(OSError):
             while True:
@@ -258,7 +268,10 @@ class Proxy:
                 if not self.has_backend:
                     threading.Thread(target=self._refuse_requests, args=(client,), daemon=True).start()
                     continue
-                node = socket.create_connection(self._target)
+                if self.is_dropping_new_connections:
+                    self._silenced.append(client)
+                host, _, port = next(self.targets).partition(":")
+                node = socket.create_connection((host, int(port)))
                 self._sockets.append(node)
                 threading.Thread(target=self._forward_requests, args=(client, node), daemon=True).start()
                 threading.Thread(target=self._forward_responses, args=(node, client), daemon=True).start()
@@ -276,6 +289,7 @@ class Proxy:
                 if self.upload_rate:
                     with self._uplink:
                         time.sleep(len(data) / self.upload_rate)
+                self._last_requests[client] = data
                 self.requests += data
                 if self.is_dropping_requests or client in self._silenced:
                     self.dropped += data
@@ -289,6 +303,8 @@ class Proxy:
             while data := node.recv(65536):
                 time.sleep(self.delay)
                 self.flowing.wait()
+                if client in self._deafened:
+                    continue
                 if self.lose_responses:
                     self.lose_responses -= 1
                     self.faults += 1

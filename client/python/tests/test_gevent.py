@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from harness import Server, run_program
+from harness import Proxy, Server, run_program
 
 PATCH = """
 import warnings
@@ -39,6 +39,34 @@ print(Client({secured[0].address!r}, profile={str(secured[1])!r}, attempt_timeou
 """
     # The loss of the lock is logged.
     assert run_program(node, "import logging; logging.disable()\n" + program) == "from a greenlet\nNone\n"
+
+
+@pytest.mark.parametrize("start", [PATCH + USE, USE + PATCH], ids=["patched first", "patched last"])
+def test_a_wait_on_an_idle_connection_yields_and_can_be_killed(proxy: Proxy, key: str, start: str) -> None:
+    proxy.delay = 0.05
+    program = f"""{start}
+import os
+client = Client(discovery=False, attempt_timeout=60)
+
+def begin_read():
+    client.put({key!r}, "a")
+    reading = gevent.spawn(client.get, {key!r})
+    gevent.sleep(0)
+    assert client._engine.direct_calls and not reading.ready()
+    return reading
+
+begin_read().kill()
+assert not client._engine.direct_calls
+
+# The child has the greenlet too, which must leave the response to the parent.
+reading = begin_read()
+if (child := os.fork()) == 0:
+    reading.join(0.2)
+    os._exit(reading.ready())
+assert gevent.monkey.get_original("os", "waitpid")(child, 0)[1] == 0
+print(reading.get().text)
+"""
+    assert run_program(proxy, program) == "a\n"
 
 
 @pytest.mark.slow

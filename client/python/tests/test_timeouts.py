@@ -10,8 +10,9 @@ from muster_client import AsyncClient, Client, NotReadyError, UnavailableError
 
 def test_calls_end_although_the_io_thread_is_blocked(client: Client, node: Server, key: str) -> None:
     with client.cache(key) as cache, client.watch_prefix(key) as events, blocked_io_thread():
+        # A new client has no idle connection, so it depends on that thread.
         with pytest.raises(UnavailableError, match="background thread") as write:
-            client.put(key, "a", timeout=0.01)
+            Client(node.address).put(key, "a", timeout=0.01)
         assert write.value.maybe_applied
         with pytest.raises(UnavailableError, match="background thread") as read:
             asyncio.run(AsyncClient(node.address).get(key, timeout=0.01))

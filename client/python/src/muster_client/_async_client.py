@@ -1,4 +1,4 @@
-"""The asyncio API, which mirrors `_client.py`. Each call runs on the I/O thread while the caller's task waits."""
+"""The asyncio API, which mirrors `_client.py`. A call begins in the caller's event loop."""
 
 import asyncio
 import warnings
@@ -94,7 +94,7 @@ class AsyncListing(_base.BaseListing[T]):
         return self
 
     async def __anext__(self) -> T:
-        if item := await run_async(self._next_item()):
+        if item := self._items.popleft() if self._items else await run_async(self._next_item()):
             return item
         raise StopAsyncIteration
 

@@ -1,4 +1,4 @@
-"""The blocking API. Each call runs on the I/O thread while the caller waits.
+"""The blocking API. A call begins in the caller's thread, which waits if the I/O thread has to take over.
 
 `_async_client.py` mirrors this module. The parameters and docstrings of the calls are in the functions that the tables
 in `Client` and `Ring` name, so that both clients share them.
@@ -60,7 +60,7 @@ class Listing(_base.BaseListing[T]):
         return self
 
     def __next__(self) -> T:
-        if item := run(self._next_item()):
+        if item := self._items.popleft() if self._items else run(self._next_item()):
             return item
         raise StopIteration
 

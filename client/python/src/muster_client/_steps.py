@@ -7,7 +7,7 @@ An operation is written once for both clients, as a generator that runs in the c
         return (yield from call(engine, request))
 
 `run` blocks for each job, and `run_async` awaits it. Both enforce the job's timeout themselves, so a call ends even if
-the I/O thread cannot run.
+the I/O thread cannot run. They wait in the same way for the socket of a `DirectCall`.
 """
 
 import asyncio
@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, TypeAlias, TypeVar, cast
 
 from ._core.messages import Request
+from ._engine.direct import DirectCall
 from ._engine.engine import Engine
 from ._engine.host import check_has_thread
 from ._engine.resource import CLEANUP_TIMEOUT, Resource, to_close_at_exit
@@ -99,7 +100,7 @@ class Job:
             self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
 
 
-Steps: TypeAlias = Generator[Job, None, T]
+Steps: TypeAlias = Generator[Job | DirectCall, None, T]
 
 
 def run(steps: Steps[T]) -> T:
@@ -136,9 +137,19 @@ async def run_async(steps: Steps[T]) -> T:
 
 def call(engine: Engine, request: Request[T]) -> Steps[T]:
     """Sends a request, and returns its result."""
-    job = Job(engine, engine.call(request), request.timeout or engine.cluster.settings.timeout)
-    yield job
-    return cast(T, job.result(writes=request.writes))
+    direct = DirectCall(engine)
+    try:
+        if direct.send(request):
+            yield direct
+            if response := direct.finish():
+                return response.decode(request)
+            job = Job(engine, direct.resume(request), direct.deadline - now())
+        else:
+            job = Job(engine, engine.call(request), request.timeout or engine.cluster.settings.timeout)
+        yield job
+        return cast(T, job.result(writes=request.writes))
+    finally:
+        direct.close()
 
 
 def start(resource: Resource) -> Steps[None]:

@@ -38,7 +38,7 @@ class HasLeaseId(Protocol):
 
 def encode_prefix(prefix: Key) -> bytes:
     """Returns the bytes of a prefix or of a bound of a range, which may be empty."""
-    if not isinstance(prefix, str | bytes):
+    if not isinstance(prefix, (str, bytes)):
         raise TypeError(f"a key must be str or bytes, not {type(prefix).__name__}")
     try:
         encoded = prefix.encode(errors="surrogateescape") if isinstance(prefix, str) else prefix
@@ -74,7 +74,7 @@ def normalize_key(key: Key) -> str:
 
 def encode_value(value: Value) -> bytes:
     """Returns the bytes of a value."""
-    if isinstance(value, bytes | bytearray | memoryview):
+    if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
     if not isinstance(value, str):
         raise TypeError(f"a value must be str or bytes, not {type(value).__name__}; use str(), or pass json=")

@@ -15,9 +15,9 @@ Invariants:
 
 import logging
 import math
-from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from ..errors import (
@@ -29,7 +29,7 @@ from ..errors import (
     UnavailableError,
 )
 from .arguments import format_duration
-from .cluster import Cluster, Sighting
+from .cluster import Cluster
 from .messages import Cause, Kind, NoResponseError, Request, Response, TemporaryProxyError, WrongNameError
 from .retry import Next, max_backoff, next_step
 from .session import DEDUP_WINDOW, WriteId
@@ -73,7 +73,7 @@ class Activity:
     @property
     def moves_until(self) -> float:
         """Until when some exchange counts as moving."""
-        return max((exchange.moves_until for exchange in self.exchanges), default=-math.inf)
+        return max([exchange.moves_until for exchange in self.exchanges]) if self.exchanges else -math.inf
 
     @property
     def busy_until(self) -> float:
@@ -85,7 +85,7 @@ class Activity:
         return any((it.endpoint, it.address) == (endpoint, address) for it in self.exchanges)
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class Attempt:
     """A request to one node, whose response must end within `timeout` seconds.
 
@@ -116,7 +116,7 @@ class Call:
         self, request: Request[Any], cluster: Cluster, now: float, count_addresses: Callable[[str], int] = lambda _: 1
     ) -> None:
         if request.query.get("consistency", "") is None:
-            request = replace(request, query={**request.query, "consistency": cluster.settings.consistency})
+            request = request.replace(query={**request.query, "consistency": cluster.settings.consistency})
         self._count_addresses = count_addresses
         self._request = request
         self._cluster = cluster
@@ -130,8 +130,8 @@ class Call:
         self._open_ended: Attempt | None = None
         self._open_ended_since = now
         self.activity = Activity(min(cluster.settings.hedge_after, cluster.settings.attempt_timeout))
-        self._timeouts: Counter[str] = Counter()
-        self._rejections: Counter[str] = Counter()
+        self._timeouts: defaultdict[str, int] = defaultdict(int)
+        self._rejections: defaultdict[str, int] = defaultdict(int)
         self._may_be_hedged = request.kind in (Kind.READ, Kind.WRITE)
         self._was_hedged = False
         self._was_slow = False
@@ -152,6 +152,10 @@ class Call:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Records that the call has ended. Any thread may call it, also repeatedly."""
         if self._write_id:
             self._cluster.session.settle(self._write_id)
 
@@ -195,7 +199,8 @@ class Call:
         )
         if self._may_be_hedged and self._open_ended not in self._in_flight:
             self._open_ended_since = now
-            attempt = self._open_ended = replace(attempt, head_timeout=time_left)
+            self._open_ended = attempt
+            attempt.head_timeout = time_left
         self._in_flight.append(attempt)
         if self._may_be_hedged and len(self._in_flight) < MAX_IN_FLIGHT:
             self.next_attempt_at = now + settings.hedge_after
@@ -208,11 +213,21 @@ class Call:
         if self._may_be_hedged and 0 < len(self._in_flight) < MAX_IN_FLIGHT:
             self.next_attempt_at = now
 
+    def is_routine(self, status: int, headers: Mapping[str, str]) -> bool:
+        """Returns whether a response comes from a healthy node of the client's cluster, so any thread may handle it.
+
+        That changes only state that concurrent threads cannot corrupt: the session, the highest revision, and hints
+        such as the order of the routes, where a lost update is harmless.
+        """
+        # Without a leader, a local read looks for a better node.
+        lacks_leader = self._request.is_local_read and "muster-leader" not in headers
+        is_healthy = "muster-node" in headers and "muster-successor" not in headers and not lacks_leader
+        return status < 421 and is_healthy and headers.get("muster-cluster", "") == self._cluster.id
+
     def handle_response(self, attempt: Attempt, response: Response, now: float) -> bool:
         """Returns whether the response is the result of the call. For a read, that includes a node's 404."""
         writes = self._request.writes
-        if sighting := Sighting.from_response(response):
-            self._cluster.follow(sighting)
+        self._cluster.follow_response(response)
         if self._cluster.is_foreign(response) or response.status == 421:
             self.handle_failure(attempt, self._foreign_node_error(response), now)
             return False
@@ -314,18 +329,21 @@ class Call:
     def _pick_endpoint(self, now: float) -> str | None:
         if not self.maybe_applied:
             self._first_sent_at = now
+        # These come first, because another thread may follow a takeover just after the check.
+        current_id, routes = self._cluster.id, self._cluster.routes
         try:
             self._cluster.check_not_replaced(self._cluster_id, in_background=self._request.in_background)
         except ClusterReplacedError as replaced:
             raise self._final_error(replaced) from None
-        if not self._cluster.routes.endpoints and now + SEARCH_PAUSE < self._latest_start():
+        has_nodes = bool(routes.endpoints)
+        if not has_nodes and now + SEARCH_PAUSE < self._latest_start():
             # The client has followed a takeover, and the registries have not yet named a node of the successor.
             self.next_attempt_at = now + SEARCH_PAUSE
             return None
-        if now >= self.deadline or not self._is_deduplicated(now) or not self._cluster.routes.endpoints:
+        if now >= self.deadline or not self._is_deduplicated(now) or not has_nodes:
             raise self._final_error(self._last_refusal)
-        self._cluster_id = self._cluster.id or self._cluster_id
-        routes, to_leader = self._cluster.routes, self._request.to_leader
+        self._cluster_id = current_id or self._cluster_id
+        to_leader = self._request.to_leader
         # An overdue attempt counts as timed out. As a last resort, its node is asked again on a new connection.
         overdue = [attempt.endpoint for attempt in self._in_flight]
         for endpoint in filter(routes.is_healthy, overdue):
@@ -365,8 +383,8 @@ class Call:
             query["session"] = str(self._write_id)
         if self._idempotency_key:
             headers["idempotency-key"] = self._idempotency_key
-        return replace(
-            self._request, query=query, headers=headers, cluster_id=self._cluster_id, first_sent_at=first_sent_at
+        return self._request.replace(
+            query=query, headers=headers, cluster_id=self._cluster_id, first_sent_at=first_sent_at
         )
 
     def _avoid_node(self, endpoint: str, step: Next, now: float) -> float:

@@ -47,12 +47,11 @@ class Sighting:
 
 
 class Cluster:
-    """The state that all calls of one client share.
+    """The state that all calls of one client share. Any thread may use it, but only one may move it to another cluster.
 
     Attributes:
         id: The cluster that the client is pinned to.
         named_id: The last cluster that a registry or a node has confirmed to have the configured name.
-        revision: The highest revision that the client has seen. Later reads show at least this state.
         may_be_rolled_back: Whether a node has failed to reach that revision, and no check of the cluster has begun.
         has_responded: Whether any node has ever responded. If none has, the addresses are probably wrong.
     """
@@ -74,6 +73,16 @@ class Cluster:
         self._hedge_tokens = MAX_HEDGE_TOKENS
         self._unreported_old_id: str | None = None
 
+    @property
+    def revision(self) -> int:
+        """The highest revision that the client has seen. Later reads show at least this state."""
+        return max(self._revisions.copy())
+
+    @revision.setter
+    def revision(self, revision: int) -> None:
+        # With a single number, a thread could overwrite the higher revision that another thread has just stored.
+        self._revisions = {revision}
+
     def inherit(self, parent: "Cluster") -> None:
         """Continues from what the parent process knew before `fork()`, but not in its session."""
         self.routes = parent.routes
@@ -84,9 +93,14 @@ class Cluster:
         self._replaced = parent._replaced
         self._was_served = parent._was_served
 
-    def observe_revision(self, revision: int | None) -> None:
+    def observe_revision(self, revision: int | None, source: Response | None = None) -> None:
         """Remembers a revision, so that later reads do not show an older state."""
-        self.revision = max(self.revision, revision or 0)
+        revisions = self._revisions
+        known = revisions.copy()
+        # Another thread may have followed a takeover since `source` was checked.
+        if revision and revision > max(known) and not (source and self.is_foreign(source)):
+            revisions.add(revision)
+            revisions -= known
 
     def begin_rollback_check(self) -> Request[None]:
         """Returns a read whose response lowers `revision` if all disks of the cluster have been rolled back.
@@ -115,10 +129,10 @@ class Cluster:
         self.routes.record_response(
             response.endpoint, headers.get("muster-node"), headers.get("muster-leader"), keeps_reads=keeps_reads
         )
-        self.observe_revision(response.header_number("muster-revision"))
+        self.observe_revision(response.header_number("muster-revision"), response)
         if response.status == 412 and response.is_from_node:
             # The ETag of a failed condition reveals a newer write.
-            self.observe_revision(response.etag)
+            self.observe_revision(response.etag, response)
 
     def is_foreign(self, response: Response) -> bool:
         """Returns whether the response comes from a node of another cluster."""
@@ -147,17 +161,26 @@ class Cluster:
         if sighting.cluster_id in self._replaced or not (is_heir or sighting.is_registered):
             return
         self._replaced.update(sighting.replaces[: MAX_REPLACED - len(self._replaced)])
-        old_id, self.id = self.id, sighting.cluster_id
-        if old_id is None or old_id == self.id:
+        old_id = self.id
+        if old_id is None or old_id == sighting.cluster_id:
+            self.id = sighting.cluster_id
             return
+        # The report comes first, so that no other thread's call reaches the new cluster without it.
         if self._was_served:
             self._unreported_old_id = old_id
         elif len(self._skipped) < MAX_REPLACED:
             self._skipped.add(old_id)
+        self.id = sighting.cluster_id
         # Revisions, sessions and nodes of the old cluster mean nothing in the new one.
         self.revision = 0
         self.session.restart()
         self.routes = Routes(self.settings.endpoints, self.random)
+
+    def follow_response(self, response: Response) -> None:
+        """Like `follow`, for the cluster that a node speaks for. It skips the current cluster."""
+        is_news = "muster-successor" in response.headers or response.headers.get("muster-cluster") != self.id
+        if is_news and (sighting := Sighting.from_response(response)):
+            self.follow(sighting)
 
     def follow_named(self, sighting: Sighting) -> None:
         """Like `follow`, for a cluster that is known to have the configured name."""
@@ -184,10 +207,11 @@ class Cluster:
         """
         if used_id in self._skipped:
             used_id = None
-        if not in_background:
-            used_id = self._unreported_old_id or used_id
+        current_id = self.id
+        if not in_background and (unreported_id := self._unreported_old_id) not in (None, current_id):
+            used_id = unreported_id
             self.mark_replacement_reported()
-        check_same_cluster(used_id, self.id)
+        check_same_cluster(used_id, current_id)
 
     def mark_replacement_reported(self) -> None:
         """Records that the application knows about the latest replacement."""

@@ -39,14 +39,14 @@ def get(
     def decode(response: Response) -> Entry | None:
         if response.status == 404:
             return None
-        if response.etag is None:
+        if (etag := response.etag) is None:
             raise ValueError("the ETag header is missing")
         return Entry(
             key=name,
             value=response.body,
             content_type=codec.normalize_content_type(response.headers.get("content-type")),
             create_revision=int(response.headers["muster-create-revision"]),
-            modify_revision=response.etag,
+            modify_revision=etag,
             version=response.header_number("muster-key-version") or 0,
             lease=response.headers.get("muster-lease"),
             ttl=response.ttl if with_ttl else None,

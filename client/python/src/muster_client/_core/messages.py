@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from http.client import responses
 from typing import Any, Generic, TypeVar
-from urllib.parse import quote, unquote, urlencode
+from urllib.parse import quote, unquote
 
 from .. import errors
 from ..errors import MusterError
@@ -18,6 +18,7 @@ from .codec import MALFORMED, Json
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
+_ETAG = re.compile(r'(?:W/)?"([0-9]+)(?:-[a-z]+)?"')
 _ERROR_CLASSES: dict[str, type[MusterError]] = {
     "unauthenticated": errors.AuthenticationError,
     "forbidden": errors.PermissionDeniedError,
@@ -75,7 +76,8 @@ class Kind(Enum):
     """A request for a lock. It is idempotent, and one attempt may take all the time of the call."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+# The objects that every call creates are not frozen, because that triples their cost. Nothing changes them.
+@dataclass(kw_only=True)
 class Request(Generic[T_co]):
     """A request without the address of a node, and the function that decodes its response.
 
@@ -117,19 +119,25 @@ class Request(Generic[T_co]):
         """Whether a node may respond from its own copy of `/kv` without a quorum."""
         return self.query.get("consistency") == "local"
 
+    def replace(self, **changes: Any) -> "Request[T_co]":
+        """Like `dataclasses.replace`, in a fifth of the time."""
+        request: Request[T_co] = object.__new__(Request)
+        request.__dict__ = self.__dict__ | changes
+        return request
+
     def target(self, now: float) -> str:
         """Returns the path and the query, escaped, for a request that is sent now."""
-        query = {
-            name: "true" if value is True else value
+        query = [
+            f"{name}={_quote_parameter(value)}"
             for name, value in self.query.items()
             if value is not None and value is not False
-        }
+        ]
         if self.first_sent_at is not None:
-            query["sent_before"] = format_duration(now - self.first_sent_at + 0.001)
-        return f"{self.path}?{urlencode(query, quote_via=quote)}" if query else self.path
+            query.append(f"sent_before={format_duration(now - self.first_sent_at + 0.001)}")
+        return f"{self.path}?{'&'.join(query)}" if query else self.path
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Response:
     """A response, whose header names are in lower case."""
 
@@ -156,7 +164,7 @@ class Response:
     @property
     def etag(self) -> int | None:
         """The revision in the `ETag`, also in the forms that compressing proxies make of it."""
-        match = re.fullmatch(r'(?:W/)?"([0-9]+)(?:-[a-z]+)?"', self.headers.get("etag", ""))
+        match = _ETAG.fullmatch(self.headers.get("etag", ""))
         return int(match[1]) if match else None
 
     @property
@@ -243,6 +251,14 @@ class NoResponseError(MusterError):
         super().__init__(f"{endpoint}: {reason}")
         self.was_sent = was_sent
         self.cause = cause
+
+
+def _quote_parameter(value: str | bytes | int) -> str:
+    if isinstance(value, int):
+        return "true" if value is True else str(value)
+    if isinstance(value, str) and value.isascii() and value.replace("-", "").isalnum():
+        return value
+    return quote(value, safe="")
 
 
 def error_from_json(detail: Json, endpoint: str, *, writes: bool) -> MusterError:

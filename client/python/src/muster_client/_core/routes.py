@@ -15,7 +15,7 @@ FIRST_PAUSE = 0.25
 MAX_PAUSE = 30.0
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Node:
     endpoint: str
     is_configured: bool
@@ -76,7 +76,7 @@ class Routes:
             node.id = node_id or node.id
             node.failures = 0
             node.avoid_until = -math.inf
-            if keeps_reads:
+            if keeps_reads and self._nodes[:1] != [node]:
                 self._nodes = [node, *self._all_except(node)]
 
     def record_failure(self, endpoint: str, now: float) -> None:
@@ -111,7 +111,13 @@ class Routes:
         return [node for node in self._nodes if node is not excluded]
 
     def _find(self, endpoint: str) -> _Node | None:
-        return next((node for node in self._nodes if node.endpoint == endpoint), None)
+        for node in self._nodes:
+            if node.endpoint == endpoint:
+                return node
+        return None
 
     def _find_leader(self) -> _Node | None:
-        return next((node for node in self._nodes if node.id and node.id == self._leader_id), None)
+        for node in self._nodes:
+            if node.id and node.id == self._leader_id:
+                return node
+        return None

@@ -5,10 +5,15 @@ Each write also names the lowest number that is still in flight, so that the clu
     write 7, with 5 and 6 in flight   session=2f0c...-7-5
     write 7 again                     session=2f0c...-7-5   the same outcome, applied once
     write 8, all others settled       session=2f0c...-8-8
+
+Any thread may begin and settle writes, and may be interrupted anywhere, so there is no lock.
 """
 
+import itertools
 import math
-from dataclasses import dataclass
+import weakref
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from random import Random
 
 DEDUP_WINDOW = 8 * 60.0
@@ -17,7 +22,7 @@ REJECTION_BACKOFF = 60.0
 """How long the client uses idempotency keys after a node has rejected its session."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False)
 class WriteId:
     """Identifies one write. Every retry sends the same id."""
 
@@ -27,6 +32,21 @@ class WriteId:
 
     def __str__(self) -> str:
         return f"{self.session}-{self.number}-{self.settled_below}"
+
+
+@dataclass(slots=True)
+class _Numbering:
+    """The writes of one session.
+
+    Attributes:
+        in_flight: The unsettled writes. The references are weak, because an interrupt can keep a call from settling.
+        floor: No number that is still to be assigned is lower.
+    """
+
+    session: str
+    numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+    in_flight: set[weakref.ref[WriteId]] = field(default_factory=set)
+    floor: int = 1
 
 
 class Session:
@@ -40,9 +60,7 @@ class Session:
 
     def restart(self) -> None:
         """Begins a new session."""
-        self._id = self.new_idempotency_key()
-        self._last_number = 0
-        self._in_flight: set[int] = set()
+        self._numbering = _Numbering(self.new_idempotency_key())
 
     def begin_write(self, now: float) -> WriteId | None:
         """Returns the id of a new write, or `None` while nodes reject sessions."""
@@ -52,14 +70,19 @@ class Session:
             # The cluster may have expired the idle session.
             self.restart()
         self._last_use = now
-        self._last_number += 1
-        self._in_flight.add(self._last_number)
-        return WriteId(self._id, self._last_number, min(self._in_flight))
+        numbering = self._numbering
+        # The write is in flight before it has its number. Otherwise another thread could take the next number, and
+        # report this write as settled.
+        write = WriteId(numbering.session, number=numbering.floor, settled_below=0)
+        numbering.in_flight.add(weakref.ref(write, numbering.in_flight.discard))
+        write.number = next(numbering.numbers)
+        numbering.floor = write.number + 1
+        write.settled_below = min([other.number for ref in numbering.in_flight.copy() if (other := ref())])
+        return write
 
     def settle(self, write: WriteId) -> None:
         """Records that a write will never be sent again."""
-        if write.session == self._id:
-            self._in_flight.discard(write.number)
+        self._numbering.in_flight.discard(weakref.ref(write))
 
     def record_rejection(self, now: float) -> None:
         """Stops using sessions for a while, because the cluster has expired this one or has too many."""

@@ -1,23 +1,31 @@
-"""One HTTP/1.1 connection, on asyncio's transports and the parser of httptools.
+"""One HTTP/1.1 connection, with the parser of httptools.
 
 It follows no redirects. It also ignores the web proxies in the environment, which usually cannot reach the nodes, and
 would respond on behalf of a dead node.
+
+A connection has one owner at a time:
+
+    the I/O thread  ── detach ──>  the pool  <──>  a caller, which uses only `begin`, `receive` and `take_response`
+          ▲                           │               │
+          └───────── attach ──────────┴───────────────┘
+
+Only the I/O thread closes it, and never while a caller owns it, because another socket could get the same descriptor.
 """
 
 import asyncio
-import contextlib
 import os
-import socket
 import ssl
-import sys
 from collections.abc import Callable
 from enum import Enum
-from typing import cast
+from typing import Any
 from urllib.parse import urlsplit
 
 import httptools
 
 from .._core.call import Attempt, Exchange
+from .._core.messages import Request, Response
+from .._version import __version__
+from .channel import Channel
 from .tasks import Signal, TimeLimitError, now, race
 
 MAX_RESPONSE = 64 << 20
@@ -31,9 +39,7 @@ MAX_UPLOAD_TIME = 60.0
 CHECK_INTERVAL = 0.1
 """How often a wait that depends on a moving upload checks whether that upload has stalled."""
 
-# Builds of Python for an old C library, such as those of conda-forge, lack these constants of Linux.
-_TCP_USER_TIMEOUT = 18
-_TCP_NOTSENT_LOWAT = 25
+_HEADERS = f"user-agent: muster-client-python/{__version__}\r\naccept-encoding: identity\r\nsec-muster-client: 1"
 
 
 class Step(Enum):
@@ -47,158 +53,202 @@ class Step(Enum):
     READ = "reading the response"
 
 
-class Connection(asyncio.Protocol):
-    """A connection to one address, which serves one request at a time. Methods raise `OSError` or `TimeLimitError`.
+class _UnusableResponseError(OSError):
+    """The response is valid HTTP, but the client cannot use it."""
+
+
+class Connection:
+    """A connection to one address, which serves one request at a time. Coroutines raise `OSError` or `TimeLimitError`.
 
     Attributes:
+        exchange: The progress of the current request. The owner replaces it before each request.
+        failure: Why the connection is of no more use.
         has_sent: Whether the server may have received some of the current request.
         idle_since: When the last response ended.
+        is_complete: Whether the whole response has arrived.
+        sent_at: When the last piece of the request was passed to the socket.
         status: The status of the response, or 0 until its head is complete.
     """
+
+    channel: Channel
 
     def __init__(self, endpoint: str, address: str, context: ssl.SSLContext | None, server_name: str | None) -> None:
         self.endpoint = endpoint
         self.address = address
         self.step = Step.CONNECT
         self.context = context
+        self.exchange = Exchange(endpoint, address)
+        self.failure: Exception | None = None
         self.has_sent = False
         self.idle_since = 0.0
+        self.is_complete = True
+        self.sent_at = 0.0
         self.status = 0
         self.headers: dict[str, str] = {}
         self._server_name = server_name
         self._url = urlsplit(endpoint)
+        self._fixed_headers = f"host: {self._url.netloc}\r\n{_HEADERS}"
         self._pid = os.getpid()
-        self._transport: asyncio.Transport | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._is_open = False
+        self._is_reading = False
+        self._is_writing = False
         self._parser = httptools.HttpResponseParser(self)
         self._changed = Signal()
         self._body = bytearray()
         self._unread = 0
         self._max_unread = MAX_RESPONSE
-        self._is_complete = True
-        self._can_write = True
         self._is_reusable = False
-        self._exchange = Exchange(endpoint, address)
-        self._failure: Exception | None = None
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether either side has closed the connection."""
-        return self._failure is not None
 
     async def open(self, attempt: Attempt, deadline: float) -> None:
-        """Connects, and completes the TLS handshake."""
-        loop = asyncio.get_running_loop()
-        connecting = loop.create_connection(lambda: self, self.address, self._url.port or 0)
-        transport, _ = await race(connecting, timeout=min(attempt.connect_timeout, deadline - now()))
-        if self._failure:
-            raise self._failure
-        if sys.platform == "linux":
-            raw = transport.get_extra_info("socket")
-            # Without this limit, the kernel keeps retransmitting an abandoned request. It could arrive long after its
-            # retry, when the ring no longer deduplicates the write.
-            raw.setsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, round(min(2 * attempt.connect_timeout, 60) * 1000))
-            # Some sandboxes lack this option.
-            with contextlib.suppress(OSError):
-                raw.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, PIECE)
-        transport.set_write_buffer_limits(PIECE)
+        """Connects, and completes the TLS handshake. The connection is then attached."""
+        self.channel = Channel(self.address, self._url.port or 0)
+        self._is_open = True
+        self.attach()
+        await self._wait_until(lambda: self.step is not Step.CONNECT, min(now() + attempt.connect_timeout, deadline))
+        if self.failure:
+            raise self.failure
+        # Without this limit, the kernel keeps retransmitting an abandoned request. It could arrive long after its
+        # retry, when the ring no longer deduplicates the write.
+        self.channel.limit_sending(min(2 * attempt.connect_timeout, 60), PIECE)
         if self.context:
-            self.step = Step.HANDSHAKE
-            name = self._server_name or self._url.hostname
-            handshake = loop.start_tls(transport, self, self.context, server_hostname=name)
-            secured = await race(handshake, timeout=min(attempt.step_timeout, deadline - now()))
-            if self._failure or not secured:
-                raise self._failure or OSError("the connection was closed")
-            self._transport = secured
-            secured.set_write_buffer_limits(PIECE)
+            self.channel.start_tls(self.context, self._server_name or self._url.hostname)
+            self._update_interest()
+            deadline = min(now() + attempt.step_timeout, deadline)
+            await self._wait_until(lambda: not self.channel.is_in_handshake, deadline)
 
-    async def send(self, attempt: Attempt, exchange: Exchange, headers: dict[str, str], deadline: float) -> None:
-        """Sends a request, and returns once the head of the response has arrived."""
-        method, target, body = attempt.request.method, attempt.request.target(now()), attempt.request.body
+    def attach(self) -> None:
+        """Lets the I/O thread's event loop drive the connection."""
+        self._loop = asyncio.get_running_loop()
+        self._update_interest()
+
+    def detach(self) -> None:
+        """Takes the connection out of the event loop."""
+        self._set_interest(reads=False, writes=False)
+        self._loop = None
+
+    def begin(self, request: Request[Any], authorization: str | None) -> None:
+        """Sends the head of a request and the first piece of its body, or sets `failure`."""
         self.step = Step.SEND
-        self._exchange = exchange
-        lines = [f"{method} {target} HTTP/1.1", f"host: {self._url.netloc}", *map(": ".join, headers.items())]
-        lines.append(f"muster-path: {target}")
-        if method != "GET":
+        self.status = 0
+        self.is_complete = False
+        self.sent_at = now()
+        target, body = request.target(self.sent_at), request.body
+        lines = [f"muster-path: {target}", *map(": ".join, request.headers.items())]
+        if authorization:
+            lines.append(f"authorization: {authorization}")
+        if request.cluster_id:
+            lines.append(f"muster-cluster: {request.cluster_id}")
+        if request.method != "GET":
             lines.append(f"content-length: {len(body)}")
         # Ids of clusters and leases come from the network, and a line break in them could forge a request.
         if not "".join(lines).isprintable():
-            raise OSError("the head of the request contains a control character")
-        await self._upload("\r\n".join([*lines, "", ""]).encode(), attempt, deadline)
-        await self._wait_for_progress(lambda: self.status, attempt.head_timeout, deadline)
-        if self.headers.get("content-encoding", "identity") != "identity":
-            raise OSError("the response is compressed, although the request did not allow that")
-
-    async def read_body(self, deadline: float) -> bytes:
-        """Returns the whole body of the response."""
-        await self._wait_until(lambda: self._is_complete, deadline)
-        return self._take_body()
-
-    async def read_chunk(self, deadline: float) -> bytes:
-        """Returns the next part of a body that should never end."""
-        self._max_unread = MAX_UNREAD_STREAM
-        if self._transport and not self._failure:
-            self._transport.resume_reading()
-        await self._wait_until(lambda: self._body or self._is_complete, deadline)
-        if not self._body:
-            raise OSError("the stream has ended")
-        return self._take_body()
-
-    def close(self, reason: Exception | None = None) -> None:
-        """Closes the connection at once. A request that is still unsent stays unsent."""
-        # A finalizer in a forked child must leave the parent's connection alone.
-        if self._pid != os.getpid():
+            self.failure = OSError("the head of the request contains a control character")
+        if self.failure:
             return
-        self._failure = self._failure or reason or OSError("the connection was closed")
-        self._changed.notify()
-        if self._transport and not self._transport.is_closing():
-            # Closing the descriptor does not end the connection while a forked child has a copy of it.
-            if tcp_socket := self._transport.get_extra_info("socket"):
-                with contextlib.suppress(OSError):
-                    tcp_socket.shutdown(socket.SHUT_RDWR)
-            self._transport.abort()
+        head = "\r\n".join([f"{request.method} {target} HTTP/1.1", self._fixed_headers, *lines, "\r\n"])
+        self.has_sent = True
+        self._write(head.encode() + body[:PIECE])
+        if len(body) <= PIECE and not self.failure:
+            self.step = Step.WAIT
 
-    async def _upload(self, head: bytes, attempt: Attempt, deadline: float) -> None:
+    def receive(self) -> None:
+        """Parses what has arrived, without waiting, or sets `failure`."""
+        try:
+            is_open = self.channel.receive(self._parse)
+        except OSError as error:
+            self._record_failure(error)
+            return
+        if not is_open and not self.failure:
+            # httptools cannot be told about the end of the input, which ends a body that has no declared length.
+            has_length = "content-length" in self.headers or "transfer-encoding" in self.headers
+            self.is_complete |= bool(self.status) and not has_length
+            self.failure = OSError("the connection was closed")
+
+    def take_response(self) -> Response:
+        """Returns the complete response."""
+        return Response(self.endpoint, self.status, self.headers, self._take_body())
+
+    async def send(self, attempt: Attempt, authorization: str | None, deadline: float) -> None:
         """Sends a request for as long as it makes progress."""
-        body = attempt.request.body
+        body, exchange = attempt.request.body, self.exchange
         deadline = min(deadline, now() + MAX_UPLOAD_TIME)
         # Another attempt of the call may have begun its upload while this attempt was connecting.
         while len(body) > PIECE and now() < attempt.activity.busy_until:
             await race(asyncio.sleep(CHECK_INTERVAL), timeout=deadline - now())
-        if self._failure:
-            raise self._failure
-        assert self._transport
-        self.status = 0
-        self.has_sent = True
-        self._is_complete = False
-        self._transport.write(head + body[:PIECE])
+        self.begin(attempt.request, authorization)
+        self._update_interest()
+        if len(body) <= PIECE:
+            return
         started = now()
         # The buffers on the way get a second per MiB to drain, and more if the link turns out to be slow.
         drain_time = len(body) / (1 << 20)
-        if len(body) > PIECE:
-            self._exchange.moves_until = started + drain_time
+        exchange.moves_until = started + drain_time
         for offset in range(PIECE, len(body), PIECE):
-            await self._wait_for_progress(self._may_continue_upload, attempt.head_timeout, deadline)
+            await self._wait_for_progress(self._may_continue_upload, now(), attempt.head_timeout, deadline)
             if self.status:
                 return
-            self._transport.write(body[offset : offset + PIECE])
-            self._exchange.moves_until = now() + drain_time + min(now() - started, attempt.step_timeout)
-        self.step = Step.WAIT
+            self._write(body[offset : offset + PIECE])
+            self._update_interest()
+            self.sent_at = now()
+            exchange.moves_until = self.sent_at + drain_time + min(self.sent_at - started, attempt.step_timeout)
+        if not self.status:
+            self.step = Step.WAIT
 
-    async def _wait_for_progress(self, condition: Callable[[], object], timeout: float, deadline: float) -> None:
-        """Waits for `timeout` seconds, which begin when the exchange stops moving."""
-        started = now()
-        while not (condition() or self._failure) and now() < min(self._exchange.moves_until, deadline):
-            await self._changed.wait_until(lambda: condition() or self._failure, min(CHECK_INTERVAL, deadline - now()))
-        await self._wait_until(condition, min(max(started, self._exchange.moves_until) + timeout, deadline))
+    async def read_head(self, timeout: float, deadline: float) -> None:
+        """Waits until the head of the response has arrived, for `timeout` seconds after the upload."""
+        await self._wait_for_progress(lambda: self.status, self.sent_at, timeout, deadline)
+
+    async def read_body(self, deadline: float) -> Response:
+        """Waits for the rest of the response."""
+        await self._wait_until(lambda: self.is_complete, deadline)
+        return self.take_response()
+
+    async def read_chunk(self, deadline: float) -> bytes:
+        """Returns the next part of a body that should never end."""
+        self._max_unread = MAX_UNREAD_STREAM
+        self._update_interest()
+        await self._wait_until(lambda: self._body or self.is_complete, deadline)
+        if not self._body:
+            raise OSError("the stream has ended")
+        return self._take_body()
+
+    def interrupt(self, reason: Exception | None = None) -> None:
+        """Makes the current request fail at once, even if a caller owns the connection."""
+        self.failure = self.failure or reason or OSError("the connection was closed")
+        if self._loop:
+            self.close()
+        elif self._is_open:
+            self.channel.shut_down()
+
+    def close(self) -> None:
+        """Closes the connection at once. A request that is still unsent stays unsent."""
+        # A finalizer in a forked child must leave the parent's connection alone.
+        if self._pid != os.getpid():
+            return
+        self.failure = self.failure or OSError("the connection was closed")
+        self._changed.notify()
+        if self._is_open:
+            self._is_open = False
+            self.detach()
+            self.channel.shut_down()
+            self.channel.close()
+
+    async def _wait_for_progress(
+        self, condition: Callable[[], object], since: float, timeout: float, deadline: float
+    ) -> None:
+        """Waits for `timeout` seconds, which begin at `since`, or when the exchange stops moving."""
+        while not (condition() or self.failure) and now() < min(self.exchange.moves_until, deadline):
+            await self._changed.wait_until(lambda: condition() or self.failure, min(CHECK_INTERVAL, deadline - now()))
+        await self._wait_until(condition, min(max(since, self.exchange.moves_until) + timeout, deadline))
 
     def _may_continue_upload(self) -> bool:
-        assert self._transport
-        return bool(self.status) or (self._can_write and not self._transport.is_closing())
+        return bool(self.status) or not (self.channel.unsent or self.failure)
 
     async def _wait_until(self, condition: Callable[[], object], deadline: float) -> None:
-        await self._changed.wait_until(lambda: condition() or self._failure, deadline - now())
+        await self._changed.wait_until(lambda: condition() or self.failure, deadline - now())
         if not condition():
-            raise self._failure or TimeLimitError()
+            raise self.failure or TimeLimitError()
 
     def _take_body(self) -> bytes:
         body = bytes(self._body)
@@ -206,62 +256,100 @@ class Connection(asyncio.Protocol):
         self._unread = 0
         return body
 
-    # asyncio and the parser call the remaining methods.
+    def _write(self, data: bytes = b"") -> None:
+        try:
+            self.channel.send(data)
+        except OSError as error:
+            # The server may have said why it closed the connection.
+            self.receive()
+            self._record_failure(error)
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
-        if self._failure:
+    def _record_failure(self, error: OSError) -> None:
+        # In a caller's thread, this may be the `TimeoutError` of a signal handler, which is meant for the application.
+        if error.errno is None:
+            raise error
+        self.failure = self.failure or error
+
+    def _update_interest(self) -> None:
+        """Makes the event loop wait for what the connection needs next, and closes a connection that has failed."""
+        if self.failure:
             self.close()
+        elif self.step is Step.CONNECT:
+            self._set_interest(reads=False, writes=True)
+        else:
+            self._set_interest(reads=len(self._body) <= self._max_unread, writes=bool(self.channel.unsent))
 
-    def connection_lost(self, error: Exception | None) -> None:
-        # httptools cannot be told about the end of the input, which ends a body that has no declared length.
-        has_length = "content-length" in self.headers or "transfer-encoding" in self.headers
-        self._is_complete |= bool(self.status) and not (has_length or error or self._failure)
-        self.close(error)
+    def _set_interest(self, *, reads: bool, writes: bool) -> None:
+        if not self._loop:
+            return
+        if reads and not self._is_reading:
+            self._loop.add_reader(self.channel.descriptor, self._handle_readable)
+        elif self._is_reading and not reads:
+            self._loop.remove_reader(self.channel.descriptor)
+        if writes and not self._is_writing:
+            self._loop.add_writer(self.channel.descriptor, self._handle_writable)
+        elif self._is_writing and not writes:
+            self._loop.remove_writer(self.channel.descriptor)
+        self._is_reading, self._is_writing = reads, writes
 
-    def pause_writing(self) -> None:
-        self._can_write = False
-
-    def resume_writing(self) -> None:
-        self._can_write = True
+    def _handle_readable(self) -> None:
+        self.receive()
+        self._update_interest()
         self._changed.notify()
 
-    def data_received(self, data: bytes) -> None:
-        assert self._transport
+    def _handle_writable(self) -> None:
+        if self.step is Step.CONNECT:
+            try:
+                self.channel.check_connected()
+                self.step = Step.HANDSHAKE if self.context else Step.SEND
+            except OSError as error:
+                self.failure = error
+        else:
+            self._write()
+        self._update_interest()
+        self._changed.notify()
+
+    def _parse(self, data: bytes) -> None:
+        if self.failure:
+            return
         try:
             self._parser.feed_data(data)
+        except httptools.HttpParserCallbackError as error:
+            # The parser wraps any exception of a callback, even the `KeyboardInterrupt` of Ctrl-C.
+            if not isinstance(error.__context__, _UnusableResponseError):
+                raise (error.__context__ or error) from None
+            self.failure = error.__context__
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
-            self.close(OSError(f"the response is not valid HTTP: {error}"))
-        self._exchange.moves_until = now()
+            self.failure = OSError(f"the response is not valid HTTP: {error}")
+        self.exchange.moves_until = now()
         self._unread += len(data)
         if self._unread > MAX_RESPONSE:
-            self.close(OSError(f"the response is longer than {MAX_RESPONSE >> 20} MiB"))
-        elif len(self._body) > self._max_unread and not self._failure:
-            self._transport.pause_reading()
-        self._changed.notify()
+            self.failure = OSError(f"the response is longer than {MAX_RESPONSE >> 20} MiB")
+
+    # The parser calls the remaining methods.
 
     def on_message_begin(self) -> None:
-        if self._is_complete:
-            raise ValueError("there is no request for this response")
+        if self.is_complete:
+            raise _UnusableResponseError("there is no request for this response")
         self.headers = {}
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self.headers[name.decode().lower()] = value.decode(errors="replace")
+        self.headers[name.lower().decode("latin-1")] = value.decode("utf-8", "replace")
 
     def on_headers_complete(self) -> None:
         # A 1xx response is followed by the real one.
         if (status := self._parser.get_status_code()) >= 200:
-            self.status = status
             # A server may refuse a request before it has read all of it.
             self._is_reusable = self.step is Step.WAIT
             self.step = Step.READ
+            if self.headers.get("content-encoding", "identity") != "identity":
+                raise _UnusableResponseError("the response is compressed, although the request did not allow that")
+            self.status = status
 
     def on_body(self, data: bytes) -> None:
         self._body += data
 
     def on_message_complete(self) -> None:
-        assert self._transport
-        self._is_complete = bool(self.status)
-        is_reusable = self._is_reusable and self._parser.should_keep_alive()
-        if self._is_complete and (not is_reusable or self._transport.get_write_buffer_size()):
-            self.close()
+        self.is_complete = bool(self.status)
+        if self.is_complete and (not self._is_reusable or not self._parser.should_keep_alive() or self.channel.unsent):
+            self.failure = OSError("the connection was closed")

@@ -97,12 +97,15 @@ class _Reloading(Generic[T]):
     def current(self) -> T:
         if now() - self._checked_at > RELOAD_INTERVAL:
             self._checked_at = now()
+            contents = self._contents
             try:
                 contents = self._read_files()
                 if contents != self._contents:
-                    self._contents = contents
+                    # In this order, an interrupt in the caller's thread cannot leave the change unnoticed.
                     self._value = self._load()
+                    self._contents = contents
             except (OSError, ValueError) as error:
+                self._contents = contents
                 logger.warning("keeping the previous credentials: %s", self._describe_failure(error))
         return self._value
 

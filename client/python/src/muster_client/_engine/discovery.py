@@ -88,9 +88,14 @@ class Discovery:
 
     def refresh_members_when_due(self, endpoint: str) -> None:
         """Asks a node that has just responded for the other members."""
-        if self._settings.discovery:
-            interval = URGENT_REFRESH_INTERVAL if self._cluster.routes.needs_leader_address else REFRESH_INTERVAL
-            self._start_search_when_due("members", interval, lambda: self._refresh_members(endpoint))
+        if self.is_refresh_due(now()):
+            self._start_search_when_due("members", 0, lambda: self._refresh_members(endpoint))
+
+    def is_refresh_due(self, at: float) -> bool:
+        """Returns whether `refresh_members_when_due` has work. Any thread may call it."""
+        if not self._settings.discovery or not self._is_due("members", URGENT_REFRESH_INTERVAL, at):
+            return False
+        return self._cluster.routes.needs_leader_address or self._is_due("members", REFRESH_INTERVAL, at)
 
     def check_rollback_when_due(self, endpoint: str) -> None:
         """Asks a node for the cluster's latest revision, if a node has failed to reach the client's."""
@@ -165,11 +170,14 @@ class Discovery:
     def _start_search_when_due(
         self, kind: str, interval: float, search: Callable[[], Coroutine[Any, Any, None]]
     ) -> asyncio.Task[None] | None:
-        started_at, task = self._searches.get(kind, (-math.inf, None))
-        if now() - started_at >= interval and (task is None or task.done()):
+        if self._is_due(kind, interval, now()):
             self._searches[kind] = (now(), spawn(search()))
             return self._searches[kind][1]
         return None
+
+    def _is_due(self, kind: str, interval: float, at: float) -> bool:
+        started_at, task = self._searches.get(kind, (-math.inf, None))
+        return at - started_at >= interval and (task is None or task.done())
 
     async def _find_cluster(self, timeout: float) -> None:
         """Pins the client to the recorded cluster, or else to the cluster of a majority of its endpoints."""

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MAX_CONCURRENT_CALLS = 64
-"""How many of the application's calls are in flight. Others wait, within their timeout. Renewals never wait."""
+"""How many of the application's calls the I/O thread begins. Others wait, within their timeout. Renewals never wait."""
 MAX_LOCK_POLLS = 4
 """How many locks poll at the same time, when there are too few file descriptors for each to keep a connection."""
 
@@ -38,6 +38,8 @@ class Engine:
     """Carries out calls, and owns the watches, leases, caches and registrations of a client.
 
     Attributes:
+        direct_calls: The calls that have begun in their callers' threads, and have not ended. The references are weak,
+            because an interrupt can keep a call from removing itself.
         is_closed: Whether the client accepts no new work.
         find_stand_in: Set by the pytest fixtures. Returns the engine that replaces a given engine during the test.
     """
@@ -48,9 +50,10 @@ class Engine:
         check_threads_can_run()
         self.thread = current_thread()
         self.cluster = Cluster(settings, SystemRandom())
-        self.transport = Transport(settings, credentials)
+        self.transport = Transport(settings, credentials, self.thread)
         self.discovery = Discovery(self.cluster, self.transport)
         self.resources: set[Resource] = set()
+        self.direct_calls: set[weakref.ref[Any]] = set()
         self.update_gates: weakref.WeakValueDictionary[str, asyncio.Semaphore] = weakref.WeakValueDictionary()
         self.lock_polls = asyncio.Semaphore(MAX_LOCK_POLLS)
         self.is_closed = False
@@ -84,6 +87,29 @@ class Engine:
         """Sends a request, with all retries that are safe, and returns its result."""
         response, _ = await self._execute(request)
         return response.decode(request)
+
+    def admit_direct_call(self, call: object) -> bool:
+        """Adds a call to `direct_calls` if it may begin in the caller's thread. Any thread may call it."""
+        cluster = self.cluster
+        # Discovery and the checks of the cluster's id and name come first.
+        is_pinned = cluster.has_responded and cluster.id and not cluster.needs_name_check(cluster.id)
+        if not is_pinned or self.is_closed or self.stand_in or not self.thread.can_share_work:
+            return False
+        # The I/O thread replaces the connections that callers take, so there would otherwise be one for each caller.
+        if len(self.direct_calls) >= self.transport.pool.capacity:
+            return False
+        self.direct_calls.add(weakref.ref(call, self.direct_calls.discard))
+        return True
+
+    async def resume(
+        self, call: Call, in_flight: Attempt | None, take_connection: Callable[[], Connection | None]
+    ) -> Response:
+        """Continues a call whose first attempt was sent by its caller.
+
+        The connection is taken only once a task is certain to close it. Until then, the caller must do that.
+        """
+        response, _ = await self._run_attempts(call, in_flight, take_connection)
+        return response
 
     async def call_in_background(self, request: Request[T]) -> T:
         """Sends a request that the client makes by itself."""
@@ -127,14 +153,16 @@ class Engine:
             if needs_permit:
                 self._permits.release()
 
-    async def _run_attempts(self, call: Call) -> tuple[Response, Connection | None]:
+    async def _run_attempts(
+        self, call: Call, begun: Attempt | None = None, take_connection: Callable[[], Connection | None] = lambda: None
+    ) -> tuple[Response, Connection | None]:
         running: dict[asyncio.Task[tuple[Response, Connection | None]], Attempt] = {}
         changed = Signal()
         watcher: asyncio.Task[None] | None = None
 
         async def send(attempt: Attempt) -> tuple[Response, Connection | None]:
             try:
-                return await self._send_attempt(attempt)
+                return await self._send_attempt(attempt, take_connection() if attempt is begun else None)
             finally:
                 changed.notify()
 
@@ -151,7 +179,10 @@ class Engine:
             return next(filter(asyncio.Task.done, running), None)
 
         try:
-            await self.discovery.prepare_call(call.deadline - now())
+            if begun:
+                running[spawn(send(begun))] = begun
+            else:
+                await self.discovery.prepare_call(call.deadline - now())
             while True:
                 if self._is_disconnected:
                     raise ClosedError("the client was closed during the call", maybe_applied=call.maybe_applied)
@@ -198,13 +229,13 @@ class Engine:
             self.discovery.refresh_members_when_due(response.endpoint)
         return is_result
 
-    async def _send_attempt(self, attempt: Attempt) -> tuple[Response, Connection | None]:
-        deadline = now() + attempt.timeout
-        if self.cluster.needs_name_check(attempt.request.cluster_id):
+    async def _send_attempt(self, attempt: Attempt, begun: Connection | None) -> tuple[Response, Connection | None]:
+        deadline = (begun.sent_at if begun else now()) + attempt.timeout
+        if not begun and self.cluster.needs_name_check(attempt.request.cluster_id):
             attempt = await check_cluster_name(self.cluster, self.transport, attempt)
-        elif self.cluster.needs_id_check(attempt.request):
+        elif not begun and self.cluster.needs_id_check(attempt.request):
             attempt = await add_cluster_id(self.cluster, self.transport, attempt)
-        response, connection = await self.transport.send(attempt)
+        response, connection = await self.transport.send(attempt, begun)
         if sighting := Sighting.from_response(response):
             self.cluster.follow(sighting)
         if self.cluster.is_foreign(response) and "muster-successor" not in response.headers:

@@ -10,6 +10,7 @@ moment, the worker hangs before it runs any Python. So the client starts no thre
 
 import importlib
 import os
+import select
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -71,6 +72,17 @@ def new_waiter() -> tuple[Callable[[float], object], Callable[[], object]]:
     lock = new_lock()
     lock.acquire()
     return partial(lock.acquire, True), lock.release
+
+
+def wait_until_readable(descriptor: int, timeout: float) -> None:
+    """Blocks the caller's thread or greenlet for at most `timeout` seconds."""
+    if gevent := _active_gevent():
+        with gevent.Timeout(timeout, exception=False):
+            importlib.import_module("gevent.socket").wait_read(descriptor)
+        return
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    poll.poll(timeout * 1000)
 
 
 def callback_runner() -> Callable[[Callable[[], object]], None]:

@@ -22,7 +22,8 @@ class Resolver:
     """Looks up the host of an endpoint.
 
     Attributes:
-        addresses: The last good IP addresses, in the order in which they are tried.
+        addresses: The last good IP addresses, in the order in which they are tried. Any thread may read the list,
+            so it is replaced instead of changed.
         has_failed: Whether an address has failed since the last lookup began, so that the name may have moved.
     """
 
@@ -57,12 +58,12 @@ class Resolver:
 
     def prefer(self, address: str) -> None:
         """Makes later requests try this address first."""
-        self.addresses.sort(key=lambda other: other != address)
+        self.addresses = sorted(self.addresses, key=lambda other: other != address)
 
     def avoid(self, address: str) -> None:
         """Makes later requests try this address last, after a new lookup."""
-        self.has_failed = True
-        self.addresses.sort(key=lambda other: other == address)
+        self.has_failed = not self._is_literal
+        self.addresses = sorted(self.addresses, key=lambda other: other == address)
 
     async def _look_up(self) -> OSError | None:
         try:

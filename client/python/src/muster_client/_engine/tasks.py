@@ -147,10 +147,11 @@ class Signal:
             loop = asyncio.get_running_loop()
             waiter = loop.create_future()
             self._waiters.add(waiter)
-            timer = loop.call_at(deadline, self.notify)
+            timer = loop.call_at(deadline, self.notify) if deadline < math.inf else None
             try:
                 await waiter
             finally:
-                timer.cancel()
+                if timer:
+                    timer.cancel()
                 self._waiters.discard(waiter)
         return True

@@ -33,6 +33,8 @@ FORK_PAUSE_TIMEOUT = 2.0
 CLOCK_CHECK_INTERVAL = 0.5
 """How often the thread checks its timers, because the timeout of `poll()` stands still in a suspended machine."""
 
+_HAS_POLL = sys.platform != "win32"
+
 # eventlet removes `poll()`, which would make this import fail with an obscure error.
 if not hasattr(selectors, "PollSelector"):
     check_threads_can_run()
@@ -71,6 +73,11 @@ class IoThread:
     def is_current(self) -> bool:
         """Whether the caller runs on this thread."""
         return thread_id() == self._thread_id
+
+    @property
+    def can_share_work(self) -> bool:
+        """Whether the caller may use connections itself, and count on this thread to take over."""
+        return _HAS_POLL and not self._is_threadless and thread_id() != self._thread_id and not sys.is_finalizing()
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Schedules a callback from any thread. It does not see the caller's context variables."""

@@ -5,30 +5,25 @@ import functools
 import re
 import ssl
 import weakref
+from collections.abc import Awaitable
 from dataclasses import replace
+from typing import Any
 
 from .._core.call import Attempt, Exchange
-from .._core.messages import Cause, NoResponseError, Request, Response
+from .._core.messages import Cause, Kind, NoResponseError, Request, Response
 from .._core.routes import MAX_ENDPOINTS
 from .._core.settings import Settings
-from .._version import __version__
 from . import descriptors
-from .connection import Connection, Step
+from .connection import PIECE, Connection, Step
 from .credentials import ANY_SERVER, Credentials
+from .pool import Pool
 from .resolver import Resolver
 from .tasks import TimeLimitError, first_success, now
+from .thread import IoThread
 
-KEEP_ALIVE = 30.0
-"""How long an idle connection is kept. A firewall may silently forget an older one."""
-MAX_IDLE_CONNECTIONS = 64
 NEXT_ADDRESS_DELAY = 0.25
 """How long connecting may take before the next address of a name is tried too, as in RFC 8305."""
 
-_HEADERS = {
-    "user-agent": f"muster-client-python/{__version__}",
-    "accept-encoding": "identity",
-    "sec-muster-client": "1",
-}
 _NO_CLUSTER = "00000000-0000-0000-0000-000000000000"
 _X509_NAME_MISMATCHES = (62, 64)
 _CERTIFICATE_ALERT = re.compile(r"ALERT_\w*(CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR)\w*")
@@ -37,11 +32,11 @@ _CERTIFICATE_ALERT = re.compile(r"ALERT_\w*(CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR
 class Transport:
     """The connections of one client."""
 
-    def __init__(self, settings: Settings, credentials: Credentials) -> None:
+    def __init__(self, settings: Settings, credentials: Credentials, thread: IoThread) -> None:
+        self.pool = Pool(thread)
         self._settings = settings
         self._credentials = credentials
         self._connections: weakref.WeakSet[Connection] = weakref.WeakSet()
-        self._idle: list[Connection] = []
         self._resolver = functools.lru_cache(MAX_ENDPOINTS)(Resolver)
         # The endpoints whose certificates lack the name or the address that this client uses.
         self._unnamed_endpoints: set[str] = set()
@@ -61,26 +56,41 @@ class Transport:
             await resolver.refresh(now() + timeout, allow_stale=allow_stale)
         except (OSError, TimeLimitError) as error:
             raise _describe_failure(endpoint, Step.LOOKUP, error, was_sent=False) from error
-        for idle in self._idle:
-            if idle.endpoint == endpoint and idle.address not in resolver.addresses:
-                idle.close()
+        self.pool.close_if(lambda idle: idle.endpoint == endpoint and idle.address not in resolver.addresses)
         return list(resolver.addresses)
 
-    async def send(self, attempt: Attempt) -> tuple[Response, Connection | None]:
+    def lend_connection(self, endpoint: str, request: Request[Any]) -> Connection | None:
+        """Returns the idle connection that `send` would use, if `Connection.begin` can send the whole request.
+
+        Any thread may call it. The caller must put the connection back into the pool, or pass it to the I/O thread.
+        """
+        resolver = self._resolver(endpoint)
+        is_simple = len(request.body) <= PIECE and request.kind is not Kind.LONG_POLL and not _has_line_break(request)
+        if not is_simple or request.streams or resolver.has_failed or not (addresses := resolver.addresses):
+            return None
+        return self.pool.take(endpoint, addresses[0], self._tls_settings(endpoint)[0])
+
+    async def send(self, attempt: Attempt, begun: Connection | None = None) -> tuple[Response, Connection | None]:
         """Returns a node's response. If it is streamed, also returns the connection, which the caller must close.
+
+        With `begun`, the request was already sent on that connection.
 
         Raises:
             NoResponseError: There was no complete response in time.
         """
         endpoint = attempt.endpoint
-        deadline = now() + attempt.timeout
+        deadline = (begun.sent_at if begun else now()) + attempt.timeout
         authorization = self._credentials.authorization
-        addresses = self._rank_addresses(attempt)
-        has_idle_connection = addresses and self._find_idle_connection(endpoint, addresses[0])
-        if not has_idle_connection or self._resolver(endpoint).has_failed:
-            await self.look_up(endpoint, min(attempt.step_timeout, attempt.timeout))
+        if begun:
+            begun.attach()
+            response, connection = await self._complete(attempt, begun, deadline), begun
+        else:
             addresses = self._rank_addresses(attempt)
-        response, connection = await self._exchange(attempt, addresses, authorization, deadline)
+            has_idle_connection = addresses and self.pool.has(endpoint, addresses[0], self._tls_settings(endpoint)[0])
+            if not has_idle_connection or self._resolver(endpoint).has_failed:
+                await self.look_up(endpoint, min(attempt.step_timeout, attempt.timeout))
+                addresses = self._rank_addresses(attempt)
+            response, connection = await self._exchange(attempt, addresses, authorization, deadline)
         if response.status == 421:
             # This node belongs to another cluster. It speaks for the name only if no current address is left to try.
             current = await self.look_up(endpoint, deadline - now(), allow_stale=False)
@@ -100,6 +110,12 @@ class Transport:
         addresses = await self.look_up(attempt.endpoint, attempt.timeout)
         response, _ = await first_success(lambda it: self._exchange(attempt, [it], None, deadline), addresses, delay)
         return response
+
+    async def send_to_address(self, attempt: Attempt, address: str) -> tuple[Response, Connection | None]:
+        """Like `send`, but only to this address of the endpoint."""
+        deadline = now() + attempt.timeout
+        response, connection = await self._exchange(attempt, [address], self._credentials.authorization, deadline)
+        return response, connection if attempt.request.streams and response.is_success else None
 
     async def probe(self, endpoint: str, address: str) -> float:
         """Returns how many seconds the server took to respond, with any status, or raises `NoResponseError`."""
@@ -129,9 +145,9 @@ class Transport:
 
     def close(self) -> None:
         """Closes all connections, including those in use."""
+        self.pool.close_if(lambda _: True)
         for connection in self._connections:
-            connection.close()
-        self._idle.clear()
+            connection.interrupt()
 
     def _rank_addresses(self, attempt: Attempt) -> list[str]:
         addresses = self.addresses(attempt.endpoint)
@@ -141,27 +157,33 @@ class Transport:
         self, attempt: Attempt, addresses: list[str], authorization: str | None, deadline: float
     ) -> tuple[Response, Connection]:
         """Sends the request to the first address that accepts a connection."""
-        endpoint, request = attempt.endpoint, attempt.request
-        if "%0A" in request.path or "%0D" in request.path:
+        if _has_line_break(attempt.request):
             response, connection = await self._check_proxy(attempt, addresses, authorization, deadline)
             if response.status != 421:
                 return response, connection
             addresses = [connection.address]
-        headers = {**_HEADERS, **request.headers}
-        if authorization:
-            headers["authorization"] = authorization
-        if request.cluster_id:
-            headers["muster-cluster"] = request.cluster_id
-
         connection = await self._take_connection(attempt, addresses, deadline)
-        exchange = Exchange(endpoint, connection.address)
-        attempt.activity.exchanges.append(exchange)
+        connection.exchange = Exchange(attempt.endpoint, connection.address)
+        attempt.activity.exchanges.append(connection.exchange)
+        upload = connection.send(attempt, authorization, deadline)
+        return await self._complete(attempt, connection, deadline, upload), connection
+
+    async def _complete(
+        self, attempt: Attempt, connection: Connection, deadline: float, upload: Awaitable[None] | None = None
+    ) -> Response:
+        """Waits for the upload and the response, and gives up the connection unless the response is a stream."""
+        exchange = connection.exchange
         try:
-            await connection.send(attempt, exchange, headers, deadline)
-            body = b""
-            if not (request.streams and connection.status < 300):
-                body = await connection.read_body(deadline)
-                self._return_connection(connection)
+            if upload:
+                await upload
+            await connection.read_head(attempt.head_timeout, deadline)
+            if attempt.request.streams and connection.status < 300:
+                response = Response(attempt.endpoint, connection.status, connection.headers, b"")
+            else:
+                response = await connection.read_body(deadline)
+                connection.detach()
+                self.pool.put(connection)
+                self.pool.trim()
         except (OSError, TimeLimitError) as error:
             raise self._handle_failure(connection, error) from error
         except BaseException:
@@ -169,12 +191,11 @@ class Transport:
             raise
         finally:
             attempt.activity.exchanges.remove(exchange)
-        response = Response(endpoint, connection.status, connection.headers, body)
         if response.is_success or (response.is_from_node and response.status < 421):
-            self._resolver(endpoint).prefer(connection.address)
+            self._resolver(attempt.endpoint).prefer(connection.address)
         else:
             self.avoid(connection)
-        return response, connection
+        return response
 
     async def _check_proxy(
         self, attempt: Attempt, addresses: list[str], authorization: str | None, deadline: float
@@ -195,9 +216,8 @@ class Transport:
         if attempt.activity.is_awaiting(attempt.endpoint, addresses[0]):
             # If this is a load balancer's address, only a new connection reaches another node.
             self._close_idle_connections(attempt.endpoint, addresses[0])
-        if idle := self._find_idle_connection(attempt.endpoint, addresses[0]):
-            self._idle.remove(idle)
-            idle.has_sent = False
+        if idle := self.pool.take(attempt.endpoint, addresses[0], self._tls_settings(attempt.endpoint)[0]):
+            idle.attach()
             return idle
         unused: list[Connection] = []
         failures: list[NoResponseError] = []
@@ -230,25 +250,8 @@ class Transport:
             return self._credentials.any_server_context, ANY_SERVER
         return self._credentials.context if endpoint.startswith("https:") else None, None
 
-    def _find_idle_connection(self, endpoint: str, address: str) -> Connection | None:
-        context, _ = self._tls_settings(endpoint)
-        for idle in reversed(self._idle):
-            is_alive = not idle.is_closed and now() - idle.idle_since < KEEP_ALIVE
-            if is_alive and (idle.endpoint, idle.address, idle.context) == (endpoint, address, context):
-                return idle
-        return None
-
-    def _return_connection(self, connection: Connection) -> None:
-        connection.idle_since = now()
-        self._idle.append(connection)
-        max_idle = min(MAX_IDLE_CONNECTIONS, descriptors.IDLE_SHARE * descriptors.limit() + 1)
-        while len(self._idle) > max_idle or self._idle[0].idle_since < connection.idle_since - KEEP_ALIVE:
-            self._idle.pop(0).close()
-
     def _close_idle_connections(self, endpoint: str, address: str) -> None:
-        for connection in self._idle:
-            if (connection.endpoint, connection.address) == (endpoint, address):
-                connection.close()
+        self.pool.close_if(lambda idle: (idle.endpoint, idle.address) == (endpoint, address))
 
     def _learn_unnamed_endpoint(self, connection: Connection, cause: BaseException) -> bool:
         """Returns whether the certificate lacked the endpoint's name, so that `ANY_SERVER` is worth a try."""
@@ -266,6 +269,10 @@ class Transport:
             # Behind a load balancer, the idle connections may all lead to the same silent node.
             self._close_idle_connections(connection.endpoint, connection.address)
         return _describe_failure(connection.endpoint, connection.step, error, was_sent=connection.has_sent)
+
+
+def _has_line_break(request: Request[Any]) -> bool:
+    return "%0A" in request.path or "%0D" in request.path
 
 
 def _describe_failure(endpoint: str, step: Step, error: Exception, *, was_sent: bool) -> NoResponseError:
