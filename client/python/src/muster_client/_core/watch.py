@@ -13,7 +13,10 @@ from ..types import Event, Key
 from . import arguments, codec
 from .messages import NoResponseError, Request, Response, error_from_json
 
-PROGRESS_INTERVAL = "1s"
+PROGRESS_INTERVAL = 1.0
+"""How often a node reports its progress and its leader, to a watch that checks the node by itself."""
+RELAXED_PROGRESS_INTERVAL = 4.0
+"""The same for a watch that relies on a heartbeat. Two heartbeats later, `IDLE_TIMEOUT` must not have passed."""
 IDLE_TIMEOUT = 6.0
 """How long a node may send nothing before the watch leaves it."""
 
@@ -49,9 +52,10 @@ class WatchCursor:
         self._delivered = 0
         self._reset_connection("")
 
-    def connect_request(self, *, in_background: bool) -> Request[None]:
+    def connect_request(self, *, in_background: bool, is_relaxed: bool = False) -> Request[None]:
         """Returns the request that starts or resumes the watch."""
-        options: dict[str, bool | str] = {"previous": self._previous, "progress": PROGRESS_INTERVAL}
+        progress = arguments.format_duration(RELAXED_PROGRESS_INTERVAL if is_relaxed else PROGRESS_INTERVAL)
+        options: dict[str, bool | str] = {"previous": self._previous, "progress": progress}
         return Request(
             path="/watch",
             query={**self._keys, **options, "start_revision": self._resume_from},
@@ -61,6 +65,13 @@ class WatchCursor:
             cluster_id=self.cluster_id,
             decode=self._handle_connected,
         )
+
+    def new_heartbeat(self) -> "WatchCursor":
+        """Returns a watch that needs no other permission than this one, and has as few events as possible."""
+        first_key = self._keys.get("key") or self._keys.get("prefix") or self._keys.get("start") or b"\0"
+        heartbeat = WatchCursor({"key": first_key}, None, previous=False)
+        heartbeat.cluster_id = self.cluster_id
+        return heartbeat
 
     def handle_data(self, data: bytes) -> Iterator[Message]:
         """Yields the messages that `data` completes.

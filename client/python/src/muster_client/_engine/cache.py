@@ -143,7 +143,7 @@ class CacheFeeder(Resource):
         cursor = watch_prefix(self.prefix, start_revision=snapshot.revision + 1)
         cursor.cluster_id = snapshot.cluster_id
         pending: list[Event] = []
-        with EventStream(self.engine, cursor) as stream:
+        with EventStream(self.engine, cursor, needs_progress=True) as stream:
             while True:
                 messages = await stream.receive()
                 pending += [message.event for message in messages if message.event]

@@ -16,6 +16,7 @@ from ..errors import ClosedError, MusterError, UnavailableError
 from .connection import PIECE, Connection
 from .credentials import Credentials
 from .discovery import Discovery
+from .heartbeat import Heartbeats
 from .host import check_threads_can_run
 from .name import add_cluster_id, check_cluster_name
 from .probe import detect_stall
@@ -40,6 +41,7 @@ class Engine:
     Attributes:
         direct_calls: The calls that have begun in their callers' threads, and have not ended. The references are weak,
             because an interrupt can keep a call from removing itself.
+        heartbeats: The streams that check a node for all quiet watches on it.
         is_closed: Whether the client accepts no new work.
         find_stand_in: Set by the pytest fixtures. Returns the engine that replaces a given engine during the test.
     """
@@ -54,6 +56,7 @@ class Engine:
         self.discovery = Discovery(self.cluster, self.transport)
         self.resources: set[Resource] = set()
         self.direct_calls: set[weakref.ref[Any]] = set()
+        self.heartbeats = Heartbeats(self.cluster, self.transport)
         self.update_gates: weakref.WeakValueDictionary[str, asyncio.Semaphore] = weakref.WeakValueDictionary()
         self.lock_polls = asyncio.Semaphore(MAX_LOCK_POLLS)
         self.is_closed = False

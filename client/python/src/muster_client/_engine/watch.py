@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 from collections import deque
 
 from .._core.messages import NoResponseError
@@ -12,6 +13,7 @@ from ..types import Event
 from . import descriptors
 from .connection import Connection
 from .engine import Engine
+from .heartbeat import Follower
 from .resource import Resource
 from .tasks import now
 
@@ -23,12 +25,20 @@ MAX_BUFFERED = 100
 
 
 class EventStream:
-    """The messages of a watch across any number of connections. Use it in a `with` block, which disconnects."""
+    """The messages of a watch across any number of connections. Use it in a `with` block, which disconnects.
 
-    def __init__(self, engine: Engine, cursor: WatchCursor, *, in_background: bool = True) -> None:
+    With `needs_progress`, it gets a report of the node's revision every second, however many watches the client has.
+    """
+
+    def __init__(
+        self, engine: Engine, cursor: WatchCursor, *, in_background: bool = True, needs_progress: bool = False
+    ) -> None:
         self._engine = engine
         self._cursor = cursor
         self._in_background = in_background
+        self._needs_progress = needs_progress
+        self._follower: Follower | None = None
+        self._lacks_heartbeat = False
         self._has_connected = False
         self._connection: Connection | None = None
         self._final_error: MusterError | None = None
@@ -48,7 +58,7 @@ class EventStream:
             self._engine.cluster.check_not_replaced(self._cursor.cluster_id, in_background=True)
             connection = self._connection = self._connection or await self._connect()
             try:
-                data = await self._engine.transport.read_stream(connection, IDLE_TIMEOUT)
+                data = await self._read(connection)
                 self._engine.cluster.check_not_replaced(self._cursor.cluster_id, in_background=True)
                 # The messages before an error count too, because the cursor has moved past them.
                 for message in self._cursor.handle_data(data):
@@ -56,7 +66,11 @@ class EventStream:
                     self._engine.cluster.observe_revision(message.event.revision if message.event else None)
             except NoResponseError as error:
                 logger.info("watch disconnected from %s", error)
+                self._lacks_heartbeat = bool(self._follower and self._follower.is_abandoned)
                 self.disconnect()
+                if self._lacks_heartbeat:
+                    # The node may be healthy.
+                    continue
                 self._engine.transport.avoid(connection)
                 self._engine.cluster.routes.record_failure(connection.endpoint, now())
                 self._engine.discovery.search_registries_when_due()
@@ -75,9 +89,32 @@ class EventStream:
     def disconnect(self) -> None:
         """Closes the current connection."""
         descriptors.waiting.discard(self)
+        self._engine.heartbeats.independent.discard(self)
+        if self._follower:
+            self._engine.heartbeats.remove(self._follower)
+            self._follower = None
         if self._connection:
             self._connection.close()
             self._connection = None
+
+    async def _read(self, connection: Connection) -> bytes:
+        follower = self._follower
+        if follower is None:
+            return await self._engine.transport.read_stream(connection, IDLE_TIMEOUT)
+        follower.waiting_since = now()
+        try:
+            return await self._engine.transport.read_stream(connection, math.inf)
+        finally:
+            follower.waiting_since = math.inf
+
+    async def _open(self, *, in_background: bool) -> Connection:
+        heartbeats = self._engine.heartbeats
+        is_relaxed = not (self._needs_progress or self._lacks_heartbeat or heartbeats.admit_independent(self))
+        request = self._cursor.connect_request(in_background=in_background, is_relaxed=is_relaxed)
+        connection = await self._engine.open_stream(request)
+        if is_relaxed:
+            self._follower = heartbeats.add(connection, self._cursor)
+        return connection
 
     async def _connect(self) -> Connection:
         if not self._has_connected and not descriptors.has_room(descriptors.WATCH_SHARE):
@@ -89,13 +126,13 @@ class EventStream:
         while self._has_connected:
             await asyncio.sleep(RECONNECT_PAUSE)
             try:
-                return await self._engine.open_stream(self._cursor.connect_request(in_background=True))
+                return await self._open(in_background=True)
             except MusterError as error:
                 if not is_temporary(error):
                     raise
                 logger.warning("failed to reconnect the watch, retrying: %s", error)
         self._has_connected = True
-        return await self._engine.open_stream(self._cursor.connect_request(in_background=self._in_background))
+        return await self._open(in_background=self._in_background)
 
 
 class WatchBuffer(Resource):
@@ -103,17 +140,21 @@ class WatchBuffer(Resource):
 
     The application takes events out of the buffer in its own thread, and comes to the I/O thread only to wait. So a
     cancelled or interrupted wait loses no event.
-
-    Attributes:
-        revision: The revision up to which the application has taken all events.
     """
 
     def __init__(self, engine: Engine, cursor: WatchCursor) -> None:
         super().__init__(engine)
-        self.revision = 0
+        # Each thread has its own variable, so that neither can undo the other's update.
+        self._taken_revision = 0
+        self._quiet_revision = 0
         self._stream = EventStream(engine, cursor, in_background=False)
         self._messages: deque[Message] = deque()
         self._error: Exception | None = None
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which the application has taken all events."""
+        return max(self._taken_revision, self._quiet_revision)
 
     def take_event(self) -> Event | None:
         """Returns the next buffered event, or else raises the error that has ended the watch."""
@@ -132,7 +173,7 @@ class WatchBuffer(Resource):
                 # The task that fills the buffer may be waiting for room.
                 self.engine.thread.call_soon(self.changed.notify)
                 break
-            self.revision = max(self.revision, message.completed or 0)
+            self._taken_revision = max(self._taken_revision, message.completed or 0)
             if message.event:
                 return message.event
         return None
@@ -143,20 +184,30 @@ class WatchBuffer(Resource):
 
     async def _start(self) -> None:
         # The node's first message fixes the revision at which the watch begins.
-        self._messages.extend(await self._stream.receive())
-        first = self._messages[0]
-        self.revision = first.event.revision - 1 if first.event else first.completed or 0
+        messages = await self._stream.receive()
+        if first := messages[0].event:
+            self._quiet_revision = first.revision - 1
+        self._add(messages)
         self._spawn(self._fill_buffer())
 
     async def _fill_buffer(self) -> None:
         try:
             while True:
                 await self.changed.wait_until(lambda: len(self._messages) < MAX_BUFFERED)
-                self._messages.extend(await self._stream.receive())
-                self.changed.notify()
+                self._add(await self._stream.receive())
         except Exception as error:
             self._error = error
             self._stream.disconnect()
+            self.changed.notify()
+
+    def _add(self, messages: list[Message]) -> None:
+        for message in messages:
+            if message.event or self._messages:
+                self._messages.append(message)
+            else:
+                # Mere progress is no reason to wake the application.
+                self._quiet_revision = max(self._quiet_revision, message.completed or 0)
+        if self._messages:
             self.changed.notify()
 
     async def _clean_up(self, timeout: float | None) -> None:
