@@ -253,9 +253,12 @@ async fn a_new_node_gets_a_long_log_as_a_snapshot_with_the_history() {
     let mut cluster = Plan::new(1).args(&["--snapshot-every", "1MiB"]).start().await;
     let http = cluster.http.clone();
     let old = http.put(cluster.nodes[0].url("/kv/key"), "old").ok().await.revision();
-    for (bytes, snapshots) in [(1, 0), (100_000, 1)] {
+    for (bytes, snapshots) in [(1, 0), (5_000, 1)] {
         let value = "v".repeat(bytes);
-        http.put(cluster.nodes[0].url("/kv/key"), value.clone()).ok().await;
+        // With fewer than 16 entries, openraft may send them all without asking what the follower has.
+        for _ in 0..16 {
+            http.put(cluster.nodes[0].url("/kv/key"), value.clone()).ok().await;
+        }
         let new = cluster.add(&["--replica"]);
         cluster.nodes[new].start().await;
 
