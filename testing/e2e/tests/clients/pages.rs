@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use muster_api::ring::RingKeys;
 use muster_client::{Client, RingConsistency, RingContext, RingEntry, RingList};
-use muster_e2e::cli::muster;
+use muster_e2e::cli::{muster, system};
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Cluster, eventually};
+use muster_e2e::{Cluster, binaries, eventually};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -66,6 +66,22 @@ async fn reads_and_listings_return_the_remaining_ttl_on_request() {
     cluster.http.get(url("/kv/k/a?")).expect(503).await;
     cluster.http.get(url("/kv?")).expect(503).await;
     cluster.http.get(url("/kv?prefix=k/c&")).ok().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_keeps_a_key_whose_ttl_is_replaced_meanwhile() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    // These keys fill the first page and the pipe, so the export waits for its reader before it gets to the session.
+    for number in 0..5 {
+        client.put(format!("k/{number}"), vec![b'x'; 1 << 20]).await.unwrap();
+    }
+    client.put("k/session", "old").ttl(HOUR).await.unwrap();
+    let script = r#""$@" export k/ | { read -r; "$@" put k/session new --ttl 2h >&2; grep session; }"#;
+    let program = binaries::program("muster").display().to_string();
+    let line = system("bash", &["-c", script, "bash", &program, "-e", &cluster.endpoint(0)]).await.exits(0).json();
+    let left_ms = line["expires_ms"].as_u64().unwrap().saturating_sub(cluster.status(0).await.time_ms);
+    assert_eq!((line["text"].as_str(), hours(Some(Duration::from_millis(left_ms)))), (Some("old"), Some(2)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -120,6 +120,7 @@ async fn a_follower_allows_what_an_acknowledged_grant_allows() {
         "PUT /d/k v",
         "GET /d/none",
         "GET /d?prefix=k",
+        "GET /d?prefix=k&with_values=true",
         r#"POST /compact {"revision":1}"#,
         r#"POST /v3/kv/put {"key":"aw=="}"#,
         &format!(r#"POST /v3/kv/put {{"key":"bGFyZ2U=","value":"{large}"}}"#),
