@@ -5,7 +5,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 import pytest
@@ -127,13 +127,22 @@ async def make_call(client: Any, name: str, key: str = "", *words: str) -> dict[
             return {"sum": await invoke(client.increment, key)}
         case "list":
             listing = client.list()
-            entries = await invoke(list, listing) if isinstance(client, Client) else [it async for it in listing]
-            return {"keys": ",".join(entry.key for entry in entries), "revision": listing.revision}
+            return {"keys": await read_keys(listing), "revision": listing.revision}
+        case "resume-list":
+            listing = client.list()
+            with suppress(MusterError):
+                await read_keys(listing)
+            return {"more": await read_keys(listing)}
         case "lose-lease":
             lease = await invoke(client.lease, 3)
             await invoke(lease.lost.wait)
             return {}
     raise ValueError(f"unknown call {name}")
+
+
+async def read_keys(listing: Any) -> str:
+    entries = await invoke(list, listing) if isinstance(listing, Iterator) else [entry async for entry in listing]
+    return ",".join(entry.key for entry in entries)
 
 
 async def invoke(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

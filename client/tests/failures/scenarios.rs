@@ -147,6 +147,11 @@ async fn make_call(client: &Client, name: &str, key: &str, options: &Fields) -> 
             let keys: Vec<_> = list.map_ok(|entry| entry.key.to_string()).try_collect().await?;
             format!("keys={} revision={revision}", keys.join(","))
         }
+        "resume-list" => {
+            let mut list = client.list("").await?;
+            while list.try_next().await.is_ok_and(|entry| entry.is_some()) {}
+            format!("more={}", list.try_next().await?.is_some())
+        }
         "lose-lease" => {
             client.lease(Duration::from_secs(3)).await?.lost().await;
             String::new()

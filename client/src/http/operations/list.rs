@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::Stream;
+use uuid::Uuid;
 
 use super::read::{Entry, Freshness, ReadInfo, read_options, unless_default};
 use super::write::CallFuture;
@@ -30,6 +31,8 @@ pub struct ListBuilder {
     with_ttl: bool,
     freshness: Freshness,
     page_size: Option<usize>,
+    /// The cluster of the earlier pages. Their revision means another state in its successor.
+    cluster: Option<Uuid>,
     timeout: Option<Duration>,
 }
 
@@ -68,6 +71,7 @@ impl Client {
             with_ttl: false,
             freshness: Freshness::default(),
             page_size: None,
+            cluster: None,
             timeout: None,
         }
     }
@@ -107,8 +111,10 @@ impl ListBuilder {
             .with_query_bytes("start_after", self.start_after.as_ref())
             .with_optional_query("keys_only", self.keys_only.then_some(true))
             .with_optional_query("limit", self.page_size);
+        self.client.check_cluster_not_replaced(&mut self.cluster)?;
         let (response, lacks_ttls) =
             self.client.read_keys_and_ttls(target, self.with_ttl, self.freshness, self.timeout).await?;
+        self.client.check_cluster_not_replaced(&mut self.cluster)?;
         let read = ReadInfo::from_response(&response);
         let Page { revision, items, prefixes, next, .. } = response.into_json()?;
         self.client.observe_revision(Some(revision));
