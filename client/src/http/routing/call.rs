@@ -232,8 +232,8 @@ impl<'a> Call<'a> {
         }
 
         let Some(pause) = pause else { return Err(self.final_error(refusal)) };
-        let is_wrong_address =
-            (is_unreachable && self.timed_out.is_empty() && !cx.expects_nodes) || self.is_rejected_everywhere(cx);
+        let may_reach_node = cx.expects_nodes || self.is_outcome_unknown || !self.timed_out.is_empty();
+        let is_wrong_address = (is_unreachable && !may_reach_node) || self.is_rejected_everywhere(cx);
         // A node behind NAT corrects its registration soon after its start, so discovery helps even the next call.
         cx.needs_discovery = is_wrong_address || !pause.is_zero();
         // With less time than this, the next attempt would time out, and the timeout would hide the real error.

@@ -288,6 +288,9 @@ class Call:
             self._last_refusal = error
             self._timeouts.clear()
             self._rejections[attempt.endpoint] += isinstance(error, WrongNameError)
+            if error.code == "wrong_cluster" and not isinstance(error, WrongNameError):
+                # Only a registry could still name a node of the client's cluster.
+                is_unreachable = not self._cluster.settings.registries
         if step is Next.GIVE_UP:
             raise self._final_error(error)
 
@@ -298,7 +301,8 @@ class Call:
             return
         # With less time than this, the next attempt would time out, and the timeout would hide the real error.
         least_time = min(self._timeout / 10, 0.5)
-        is_wrong_address = is_unreachable and pause > 0 and not (self._expects_nodes() or self._was_slow)
+        may_reach_node = self._expects_nodes() or self._maybe_applied or self._was_slow
+        is_wrong_address = is_unreachable and pause > 0 and not may_reach_node
         if (
             is_wrong_address
             or self._is_rejected_everywhere()
