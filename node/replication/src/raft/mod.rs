@@ -6,7 +6,7 @@
 //!        election, membership -----+   +----> transport --> peers --> `incoming` on the other node
 //! ```
 //!
-//! openraft keeps the term and the vote, matches the logs, changes the membership and decides when to send a snapshot.
+//! openraft keeps the term and the vote, matches the logs, changes the membership and replaces purged entries with a snapshot.
 //! The rest of this directory is policy and adapters. These are its layers, from top to bottom. Each layer imports only
 //! the layers below it, which `.ci/imports` checks.
 //!

@@ -45,6 +45,11 @@ impl Snapshot {
         Ok(next_revision)
     }
 
+    /// Returns the size of the rows that are not in tables yet.
+    pub(crate) fn memtable_bytes(&self) -> u64 {
+        self.view.memtable.bytes + self.view.sealed.bytes
+    }
+
     /// Returns the end address of the value log as of this snapshot.
     pub(crate) fn value_log_end(&self) -> Result<u64, StateError> {
         let Some(row) = self.get(values::END)? else { return Ok(0) };

@@ -22,7 +22,7 @@ use openraft::errors::ReplicationClosed;
 use openraft::storage::RaftStateMachine;
 
 use super::compaction::{Compaction, MinLogIndex};
-use super::snapshot_stream::{self, SnapshotTransfers};
+use super::snapshot_stream::{self, Reason, SnapshotTransfers};
 use crate::peers::Peers;
 use crate::raft::store::log_store::LogStore;
 use crate::raft::store::state_machine::StateMachine;
@@ -58,8 +58,9 @@ impl FirstSnapshots {
             }
             ReplicationClosed::new("the term has ended, or the log must be purged")
         };
-        // Keep the whole log meanwhile. After a purge, openraft would send a second snapshot.
-        snapshot_stream::send_snapshot(&self.peers, target, vote, snapshot, 0, cancel, &self.transfers).await.is_ok()
+        snapshot_stream::send_snapshot(&self.peers, target, vote, snapshot, Reason::Cheaper, cancel, &self.transfers)
+            .await
+            .is_ok()
     }
 
     fn is_better_than_log(&self) -> bool {

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::compaction::MinLogIndex;
 use super::first_snapshot::FirstSnapshots;
 use super::replication_stream::{ReplicationStream, StreamPurpose};
-use super::snapshot_stream::{self, SnapshotTransfers};
+use super::snapshot_stream::{self, Reason, SnapshotTransfers};
 use crate::peers::rpc::RpcError;
 use crate::peers::{ConnectError, Peers};
 use crate::raft::election::tally::{VoteRefusal, VoteRefusals, VoteRound};
@@ -184,9 +184,9 @@ impl NetSnapshot<TypeConfig> for Connection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let Network { peers, snapshots, .. } = &self.network;
-        let last = snapshot.meta.last_log_id.map_or(0, |last| last.index);
         let response =
-            snapshot_stream::send_snapshot(peers, self.target, vote, snapshot, last, cancel, snapshots).await?;
+            snapshot_stream::send_snapshot(peers, self.target, vote, snapshot, Reason::Purged, cancel, snapshots)
+                .await?;
         Ok(SnapshotResponse::new(vote_to_adopt(vote, response.vote)))
     }
 }

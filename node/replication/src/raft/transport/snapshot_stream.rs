@@ -73,22 +73,36 @@ pub(crate) struct SnapshotProgress {
     pub(crate) bytes: u64,
 }
 
-/// Sends a snapshot and waits until it is installed. Meanwhile, compaction keeps the entries after the index `last`.
+/// Why a follower gets a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reason {
+    /// The entries that it needs were purged.
+    Purged,
+    /// The snapshot is [cheaper than the log](super::first_snapshot), which the follower gets if the transfer fails.
+    Cheaper,
+}
+
+/// Sends a snapshot and waits until it is installed.
 pub(crate) async fn send_snapshot(
     peers: &Peers,
     target: NodeId,
     vote: Vote,
     snapshot: Snapshot,
-    last: u64,
+    reason: Reason,
     cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
     progress: &SnapshotTransfers,
 ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+    let last = match reason {
+        Reason::Purged => snapshot.meta.last_log_id.map_or(0, |last| last.index),
+        // openraft does not know of this snapshot, so after a purge it would send another.
+        Reason::Cheaper => 0,
+    };
     let mut reporter = ProgressGuard { progress, target, installed: false };
     let report = |percent, bytes| reporter.set_progress(SnapshotProgress { percent: Some(percent), last, bytes });
     let sending = async {
         let stream = peers.connect(target.0, SNAPSHOT_STREAM).await.map_err(to_unreachable_error)?;
         report(0, 0);
-        run_and_back_off_on_error(target, stream_snapshot_frames(stream, vote, snapshot, report)).await
+        run_and_back_off_on_error(target, stream_snapshot_frames(stream, vote, snapshot, reason, report)).await
     };
     let sent = tokio::select! {
         sent = sending => sent,
@@ -146,6 +160,7 @@ async fn stream_snapshot_frames(
     stream: PeerStream,
     vote: Vote,
     snapshot: Snapshot,
+    reason: Reason,
     reporter: impl Fn(u8, u64),
 ) -> io::Result<SnapshotResponse<TypeConfig>> {
     let (reader, mut writer) = stream.into_split();
@@ -154,14 +169,18 @@ async fn stream_snapshot_frames(
     let meta = snapshot.meta;
 
     // Announce the snapshot. The receiver may decline an offer, or ask to omit the history.
-    let (size, mut view) = measure_snapshot(snapshot.snapshot.into_view()?).await?;
+    let (size, mut view) = measure_snapshot(snapshot.snapshot.into_view()?, reason).await?;
     frame::encode_frame(&mut buffer, 0, &Message::Offer { vote, meta, size })?;
     frame::write_with_stall_timeout(&mut writer, &buffer, STALL_TIMEOUT).await?;
     buffer.clear();
     match reader.next_frame_with_timeout(STALL_TIMEOUT).await? {
         Some((_, OfferResponse::Accept)) => {}
-        Some((_, OfferResponse::AcceptWithoutHistory)) => view.omit_history().map_err(io::Error::other)?,
-        Some((_, OfferResponse::NoRoom)) => return Err(io::Error::other("the receiver lacks the disk space")),
+        Some((_, OfferResponse::AcceptWithoutHistory)) if reason == Reason::Purged => {
+            view.omit_history().map_err(io::Error::other)?;
+        }
+        Some((_, OfferResponse::AcceptWithoutHistory | OfferResponse::NoRoom)) => {
+            return Err(io::Error::other("the receiver lacks the disk space"));
+        }
         None => return Err(io::Error::from(io::ErrorKind::UnexpectedEof)),
     }
 
@@ -204,8 +223,16 @@ async fn stream_snapshot_frames(
     response.map(|(_, response)| response).ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
 }
 
-async fn measure_snapshot(view: Box<SnapshotView>) -> io::Result<(SnapshotSize, Box<SnapshotView>)> {
-    run_on_blocking_thread(move || Ok((view.estimate_size()?, view))).await.map_err(io::Error::other)
+async fn measure_snapshot(view: Box<SnapshotView>, reason: Reason) -> io::Result<(SnapshotSize, Box<SnapshotView>)> {
+    let measure = move || {
+        // The exact size costs a scan. That is worth it only if a refusal would leave the follower with nothing.
+        let size = match reason {
+            Reason::Purged => view.estimate_size()?,
+            Reason::Cheaper => view.estimate_size_with_garbage()?,
+        };
+        Ok((size, view))
+    };
+    run_on_blocking_thread(measure).await.map_err(io::Error::other)
 }
 
 /// Receives a snapshot, installs it and responds. The current state is kept until the new state is complete.

@@ -166,10 +166,19 @@ impl SnapshotView {
             let (name, stored) = row?;
             state_bytes += (name.len() + full_row_len(&stored)) as u64;
         }
+        Ok(self.add_history_to_size(state_bytes))
+    }
+
+    /// Like [`Self::estimate_size`], but reads no rows, and so counts the garbage too.
+    pub fn estimate_size_with_garbage(&self) -> Result<SnapshotSize, StateError> {
+        Ok(self.add_history_to_size(self.generation.engine()?.disk_usage_bytes() + self.snapshot.memtable_bytes()))
+    }
+
+    fn add_history_to_size(&self, state_bytes: u64) -> SnapshotSize {
         let (oldest, events) = &self.history;
         let last_segment = events.bytes_from_revision(u64::MAX);
         let history_bytes = events.bytes_from_revision(*oldest) - last_segment;
-        Ok(SnapshotSize { state_bytes: state_bytes + last_segment, history_bytes })
+        SnapshotSize { state_bytes: state_bytes + last_segment, history_bytes }
     }
 
     /// Leaves out the history, for a receiver that has no room for it. The receiver then serves no earlier revisions.

@@ -49,6 +49,7 @@ fn a_snapshot_has_about_the_offered_size_with_and_without_its_history() {
     let size = view.estimate_size().unwrap();
     send_view(&view, &follower).unwrap();
     assert!(disk_bytes(&follower).abs_diff(size.state_bytes + size.history_bytes) < 25_000, "{size:?}");
+    assert!(view.estimate_size_with_garbage().unwrap().total_bytes() >= disk_bytes(&follower));
     view.omit_history().unwrap();
     send_view(&view, &follower).unwrap();
     assert!(disk_bytes(&follower).abs_diff(size.state_bytes) < 25_000, "{size:?}");
