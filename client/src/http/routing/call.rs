@@ -165,9 +165,11 @@ impl<'a> Call<'a> {
         }
         let is_alone = self.in_flight.is_empty();
         let node = if is_alone {
-            let node = cx.routes.pick_endpoint(self.destination, now).filter(|_| self.is_deduplicated(cx.now));
+            if !self.is_deduplicated(cx.now) {
+                return Err(self.final_error(None));
+            }
             self.waiting_since = now;
-            node.ok_or_else(|| self.final_error(None))?
+            cx.routes.pick_endpoint(self.destination, now).ok_or_else(|| self.final_error(None))?
         } else {
             let Some(node) = self.pick_another_node(cx) else { return Ok(None) };
             node
@@ -186,7 +188,7 @@ impl<'a> Call<'a> {
         self.started = self.started.wrapping_add(1);
         self.in_flight.push(attempt.clone());
         let may_hedge = self.request.may_be_hedged() && self.in_flight.len() < MAX_IN_FLIGHT;
-        self.next_attempt_at = now.checked_add(self.hedge_delay()).filter(|_| may_hedge);
+        self.next_attempt_at = if may_hedge { now.checked_add(self.hedge_delay()) } else { None };
         Ok(Some(attempt))
     }
 
@@ -280,8 +282,12 @@ impl<'a> Call<'a> {
             // Another node may yet become available.
             self.next_attempt_at = Some(now + RECHECK_DELAY);
         }
+        let node = node?;
         let is_in_time = self.is_deduplicated(cx.now) && now < self.latest_start();
-        let node = node.filter(|_| is_in_time && (is_overdue || cx.hedge_budget.try_spend_on_hedge()))?;
+        let may_start = is_in_time && (is_overdue || cx.hedge_budget.try_spend_on_hedge());
+        if !may_start {
+            return None;
+        }
         log::debug!("no response from {} in {:?}, also trying {node}", asked.join(", "), self.hedge_delay());
         Some(node)
     }

@@ -96,6 +96,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
+    use crate::api::takeover::Sighting;
 
     /// A node that serves keys, but never sends a table.
     async fn node() -> StandIn {
@@ -122,6 +123,8 @@ mod tests {
             let client = Client::builder().endpoint(&other.address).discovery(false).build().unwrap();
             // All stand-ins answer with this id, so the owner has to be the first address.
             let id = Uuid::from_u128(1);
+            // They name no cluster, which the client would otherwise ask for before each write.
+            client.follow(&Sighting { id, replaces: Vec::new(), is_registered: false });
             let [first, second] = [&owner, &other].map(|node| Endpoint::from(format!("http://{}", node.address)));
             *client.lock_routes() = crate::http::routing::routes::Routes::new([first.clone(), second], 1);
             client.lock_routes().merge_discovered_endpoints(&[(id, first)], None, false);
