@@ -3,16 +3,21 @@
 use crate::options::Options;
 use crate::report::Section;
 use crate::versus::floods::Role;
-use crate::{aging, background, gossip, history, machine, ring, versus};
+use crate::{aging, background, breadth, gossip, history, machine, ring, versus};
 
 pub(crate) struct Benchmark {
-    /// `GROUP/NAME`. The group is a directory of this package.
+    /// `GROUP/NAME`, or `GROUP` if it is the only one. The group is a directory of this package.
     pub(crate) name: &'static str,
     pub(crate) about: &'static str,
     pub(crate) measure: fn(&Options) -> Section,
 }
 
 pub(crate) const BENCHMARKS: &[Benchmark] = &[
+    Benchmark {
+        name: "breadth",
+        about: "The CPU time of every feature through its interfaces, compared with etcd",
+        measure: breadth::measure,
+    },
     Benchmark {
         name: "versus/requests",
         about: "Small writes and reads, compared with etcd",
@@ -27,11 +32,6 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         name: "versus/large",
         about: "Values of 10 KB, with counts and listings, compared with etcd",
         measure: |options| block_on(versus::large::measure(options)),
-    },
-    Benchmark {
-        name: "versus/listings",
-        about: "Listings of ten keys, and of 10,000 without pages, compared with etcd",
-        measure: |options| block_on(versus::listings::measure(options)),
     },
     Benchmark {
         name: "versus/keys",
@@ -94,11 +94,6 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         measure: |options| block_on(versus::apiserver::measure(options)),
     },
     Benchmark {
-        name: "versus/batches",
-        about: "Writes in transactions of 10 and 100, compared with etcd",
-        measure: |options| block_on(versus::writes::measure_batches(options)),
-    },
-    Benchmark {
         name: "versus/counter",
         about: "Increments of one key, compared with puts",
         measure: |options| block_on(versus::writes::measure_increments(options)),
@@ -112,11 +107,6 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         name: "aging/churn",
         about: "Listing and locking an empty prefix that has seen 100,000 keys",
         measure: |options| block_on(aging::churn::measure(options)),
-    },
-    Benchmark {
-        name: "aging/revisions",
-        about: "Counting and listing keys as they were before rewrites or a delete",
-        measure: |options| block_on(aging::revisions::measure(options)),
     },
     Benchmark {
         name: "aging/deletes",

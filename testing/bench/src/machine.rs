@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use muster_e2e::process::status_bytes;
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
 use rustix::fs::{major, minor};
 
 use crate::statistics::median;
@@ -65,6 +67,12 @@ pub(crate) fn processor_time(pids: &[u32]) -> Duration {
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn processor_time(_pids: &[u32]) -> Duration {
     panic!("the benchmarks need Linux")
+}
+
+/// The processor time of all child processes that have ended and been waited for.
+pub(crate) fn processor_time_of_ended_children() -> Duration {
+    let usage = getrusage(UsageWho::RUSAGE_CHILDREN).expect("the arguments are valid");
+    Duration::from_micros((usage.user_time() + usage.system_time()).num_microseconds().cast_unsigned())
 }
 
 /// The resident memory of a process, in MiB.

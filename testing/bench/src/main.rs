@@ -1,7 +1,7 @@
 //! The benchmarks of Muster. `README.md` says how to run them and how to add one.
 //!
 //! ```text
-//! catalog ──> versus, aging, history, ring, gossip, storage ──> Section (report, chart) ──> terminal and files
+//! catalog ──> breadth, versus, aging, history, ring, gossip, storage ──> Section (report, chart) ──> terminal and files
 //!                └── requests ── muster-load ──> servers, started by muster-e2e
 //! ```
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a benchmark panics if it cannot continue")]
@@ -9,6 +9,7 @@
 
 mod aging;
 mod background;
+mod breadth;
 mod catalog;
 mod chart;
 mod gossip;

@@ -42,7 +42,7 @@ pub(crate) struct Options {
     systems: Vec<System>,
 
     /// Measure only the loads whose title contains this text. May be repeated
-    #[arg(long, value_name = "TEXT", help_heading = "versus")]
+    #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
 
     /// Measure only the first system in later rounds. This saves time where each round fills a new store
@@ -52,6 +52,10 @@ pub(crate) struct Options {
     /// The program etcd [default: the one that `testing/e2e/programs/install etcd` installs]
     #[arg(long, env = "ETCD", value_name = "FILE", help_heading = "versus")]
     pub(crate) etcd: Option<PathBuf>,
+
+    /// A Python that has the packages muster-client and aetcd
+    #[arg(long, env = "PYTHON", value_name = "FILE", default_value = "python3", help_heading = "breadth")]
+    pub(crate) python: PathBuf,
 
     /// The program kube-apiserver
     #[arg(
@@ -67,8 +71,8 @@ pub(crate) struct Options {
     #[arg(long, default_value = "2048", default_value_if("quick", "true", "16"), help_heading = "gossip")]
     max_members: usize,
 
-    /// The seed of the first simulated run. The other runs use the next numbers
-    #[arg(long, default_value = "1", help_heading = "gossip")]
+    /// The seed of the sizes and keys in `breadth`, or of the first simulated run. The other runs use the next numbers
+    #[arg(long, default_value = "1")]
     pub(crate) seed: u64,
 }
 

@@ -5,7 +5,6 @@
 pub(crate) mod churn;
 pub(crate) mod deletes;
 pub(crate) mod growth;
-pub(crate) mod revisions;
 
 use muster_e2e::etcd::{prefix, put, write_all};
 use muster_etcd_wire::messages::*;

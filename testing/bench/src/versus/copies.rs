@@ -164,7 +164,8 @@ async fn time_etcd_join(store: &Store, leader: SocketAddr, name: &str, data_dir:
     time
 }
 
-fn free_addresses() -> [SocketAddr; 2] {
+/// Returns a client address and a peer address for a new node.
+pub(crate) fn free_addresses() -> [SocketAddr; 2] {
     let ip = own_loopback();
     [(); 2].map(|()| TcpListener::bind((ip, 0)).unwrap()).map(|listener| listener.local_addr().unwrap())
 }

@@ -12,7 +12,6 @@ pub(crate) mod floods;
 pub(crate) mod keys;
 pub(crate) mod kubernetes;
 pub(crate) mod large;
-pub(crate) mod listings;
 mod results;
 pub(crate) mod resume;
 mod slow_fsync;
@@ -21,11 +20,12 @@ mod stopwatch;
 mod store;
 pub(crate) mod writes;
 
+pub(crate) use copies::free_addresses;
 use results::Row;
 pub(crate) use results::{Results, Sample, Unit};
 pub(crate) use stopwatch::Stopwatch;
-pub(crate) use store::Store;
 use store::Topology;
+pub(crate) use store::{ETCD_QUOTA, Store};
 
 use crate::options::{Options, System};
 

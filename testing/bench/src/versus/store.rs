@@ -18,7 +18,7 @@ use crate::options::{Options, System};
 use crate::requests::{Api, Target};
 
 /// With its default quota, etcd refuses writes after 2 GB.
-pub(super) const ETCD_QUOTA: &str = "--quota-backend-bytes=68719476736";
+pub(crate) const ETCD_QUOTA: &str = "--quota-backend-bytes=68719476736";
 const IDLE_WINDOW: Duration = Duration::from_millis(500);
 const MAX_IDLE_WINDOWS: usize = 40;
 const RESTART_TIMEOUT: Duration = Duration::from_secs(300);

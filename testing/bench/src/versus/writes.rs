@@ -1,44 +1,16 @@
-//! Small writes that share a transaction, increments of one key, and small writes to a slow disk.
+//! Increments of one key, and small writes to a slow disk.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use muster_etcd_wire::messages::TxnResponse;
-use muster_etcd_wire::{Client, Method};
-use muster_load::{Load, Outcome, Worker};
+use muster_load::Load;
 
 use super::{Comparison, Sample, Store, Topology, Unit};
 use crate::options::{Options, System};
 use crate::report::{Section, count};
-use crate::requests::{CLIENTS, Operation, SHUFFLE, measure_load, put_transaction};
+use crate::requests::{CLIENTS, Operation, measure_load};
 
-const BATCHING_CLIENTS: usize = 16;
 /// Typical of a network volume in a cloud.
 const FSYNC_DELAY: Duration = Duration::from_millis(3);
-
-pub(crate) async fn measure_batches(options: &Options) -> Section {
-    let keys = options.keys(10_000);
-    let value_size = options.value_size(256);
-    let rounds = options.rounds(3);
-    let duration = options.duration(2);
-    let mut comparison = Comparison::start(options, &[System::Grpc, System::Etcd], 3).await;
-    for puts in [10, 100] {
-        let rate = async |store: &Store| {
-            let worker = BatchWorker { client: store.connect().await, keys, puts, value_size };
-            let load = Load::start(vec![worker; BATCHING_CLIENTS], keys);
-            let transactions = Sample::rate(measure_load(load, duration, &store.pids()).await);
-            Sample { value: transactions.value * puts.min(keys) as f64, ..transactions }
-        };
-        comparison.measure(&format!("writes, {puts} in each transaction"), Unit::PerSecond, rounds, rate).await;
-    }
-    let mut section = Section::new("Writes in transactions");
-    section.note(format!(
-        "{BATCHING_CLIENTS} clients share a connection to the leader of three nodes, and write {} keys of {value_size} \
-         bytes. Rates count keys, whereas times are per transaction. Rounds: {rounds} of {duration:?}.",
-        count(keys)
-    ));
-    comparison.results.report(&mut section);
-    section
-}
 
 pub(crate) async fn measure_increments(options: &Options) -> Section {
     let keys = options.keys(10_000);
@@ -92,24 +64,4 @@ pub(crate) async fn measure_slow_fsync(options: &Options) -> Section {
     ));
     comparison.results.report(&mut section);
     section
-}
-
-#[derive(Clone)]
-struct BatchWorker {
-    client: Client,
-    keys: u64,
-    puts: u64,
-    value_size: usize,
-}
-
-impl Worker for BatchWorker {
-    async fn send(&mut self, first: u64) -> Outcome {
-        let keys = (first..first + self.puts).map(|number| number * SHUFFLE % self.keys);
-        let txn = put_transaction(keys.collect(), self.value_size);
-        let began = Instant::now();
-        match self.client.call_unary::<TxnResponse>(Method::Txn, &txn).await {
-            Ok(_) => Outcome::Written(began.elapsed()),
-            Err(status) => Outcome::Failed(status.to_string()),
-        }
-    }
 }
