@@ -64,7 +64,7 @@ pub(super) async fn get_many(t: &Trial) -> Times {
 }
 
 pub(super) async fn delete(t: &Trial) -> Times {
-    // A small prefix is deleted many times over, so that the time is not that of an idle server.
+    // An operation deletes many small prefixes, because a single delete costs less than the idle time around it.
     let prefixes = (10_000 / t.size).max(1);
     let times = t.measure(async |_| {
         let put = |n| PutRequest { key: format!("{}/{}", n % prefixes, t.data.key(n)).into(), ..put_request(t, n, 0) };

@@ -64,7 +64,7 @@ pub(crate) fn measure(options: &Options) -> Section {
     section.unwrap_or_else(|| process::exit(1))
 }
 
-/// Reports SIGINT or SIGTERM. A handler cannot be uninstalled, so its thread ends the process if nobody listens anymore.
+/// Reports SIGINT or SIGTERM. A handler cannot be uninstalled, so after the benchmark its thread ends the process.
 fn listen_for_stop_signal() -> oneshot::Receiver<()> {
     let (sender, receiver) = oneshot::channel();
     std::thread::spawn(|| {
