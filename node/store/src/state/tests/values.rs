@@ -163,6 +163,8 @@ async fn long_scans_let_short_ones_pass_and_end_with_their_clients() {
         let reads = reads.clone();
         let running = running.clone();
         let endless = move |reader: &Reader| -> Result<(), _> {
+            // This value is on disk, so only the attempt on a blocking thread gets past it.
+            reader.get(b"k000", None)?;
             running.send(()).unwrap();
             loop {
                 reader.view_at_revision(None)?.scan(&Keys::ALL, None, |_| Ok(Continue(())))?;
