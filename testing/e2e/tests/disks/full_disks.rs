@@ -342,6 +342,32 @@ async fn a_follower_with_a_full_log_follows_the_next_leader() {
     cluster.same_everywhere("").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_new_node_that_declines_its_first_snapshot_gets_the_log() {
+    let disk = Disk::mount().expect("this test needs root and /dev/fuse");
+    let mut cluster = Plan::new(1).args(&["--snapshot-every", "1MiB"]).start().await;
+    // With this many entries, the leader probes the empty log several times.
+    for _ in 0..100 {
+        cluster.http.put(cluster.nodes[0].url("/kv/key"), vec![b'x'; 1_000]).ok().await;
+    }
+    let new = cluster.add(&["--replica"]);
+    symlink(disk.path(), cluster.nodes[new].dir()).unwrap();
+    disk.fill(NOTICED);
+    cluster.nodes[new].start().await;
+    eventually("the new node declines the snapshot", SOON, async || {
+        cluster.nodes[0].process.has_logged("failed to send a snapshot").then_some(())
+    })
+    .await;
+
+    disk.empty();
+    eventually("the new node has the data", SOON, async || {
+        cluster.http.get(cluster.nodes[new].url("/kv/key")).send().await.ok().filter(|response| response.is_ok())
+    })
+    .await;
+    assert!(!cluster.nodes[new].process.has_logged("receiving a snapshot"), "the leader has repeated its offer");
+}
+
 fn millis(time: Duration) -> String {
     format!("{} ms", time.as_millis())
 }

@@ -49,7 +49,8 @@ pub(crate) struct Network {
 
 impl Network {
     fn new_connection(&self, target: NodeId, purpose: StreamPurpose) -> Connection {
-        let appends = ReplicationStream::new(self.peers.clone(), target, purpose, self.run_id);
+        let first_snapshots = matches!(purpose, StreamPurpose::Entries(_)).then(|| self.first_snapshots.clone());
+        let appends = ReplicationStream::new(self.peers.clone(), target, purpose, self.run_id, first_snapshots);
         Connection { target, appends, network: self.clone() }
     }
 }
@@ -58,7 +59,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: NodeId, _node: &Node) -> Connection {
-        self.new_connection(target, StreamPurpose::Entries(self.min_log_index.clone(), self.first_snapshots.clone()))
+        self.new_connection(target, StreamPurpose::Entries(self.min_log_index.clone()))
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, _node: &Node) -> Connection {

@@ -59,13 +59,17 @@ pub(crate) struct ReplicationStream {
     run_id: u64,
     connection: Option<Connection>,
     session: u32,
+    /// Is taken at the first attempt. After a failed transfer, openraft's binary search for a match gets many more
+    /// conflicts from the empty log, and each would repeat the transfer.
+    first_snapshots: Option<Arc<FirstSnapshots>>,
 }
 
 /// Whether a stream carries log entries or heartbeats.
+#[derive(Debug)]
 pub(crate) enum StreamPurpose {
     /// Replicates log entries. Sending fails if the follower's log ends before the given index, so that it gets a
     /// snapshot instead.
-    Entries(MinLogIndex, Arc<FirstSnapshots>),
+    Entries(MinLogIndex),
     /// Sends heartbeats, which are append requests without entries.
     Heartbeats,
 }
@@ -116,8 +120,14 @@ struct Session<'s, S, R = PeerReader, W = PeerWriter> {
 type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 impl ReplicationStream {
-    pub(crate) fn new(peers: Peers, target: NodeId, purpose: StreamPurpose, run_id: u64) -> Self {
-        Self { peers, target, purpose, run_id, connection: None, session: 0 }
+    pub(crate) fn new(
+        peers: Peers,
+        target: NodeId,
+        purpose: StreamPurpose,
+        run_id: u64,
+        first_snapshots: Option<Arc<FirstSnapshots>>,
+    ) -> Self {
+        Self { peers, target, purpose, run_id, connection: None, session: 0, first_snapshots }
     }
 
     /// Sends the requests from `input`, and yields the responses in order. The stream ends after the last response or
@@ -148,15 +158,15 @@ impl ReplicationStream {
         let session =
             Session { first, ..Session::new(&mut self.connection, self.session, self.run_id, &self.purpose, input) };
         let target = self.target;
-        Ok(Box::pin(stream::unfold(Some(session), move |session| async move {
-            let mut session = session?;
+        Ok(Box::pin(stream::unfold(Some((session, &mut self.first_snapshots)), move |state| async move {
+            let (mut session, first_snapshots) = state?;
             match session.next_response().await {
                 Ok(None) => None,
-                Ok(Some(Ok(matched))) => Some((Ok(Ok(matched)), Some(session))),
+                Ok(Some(Ok(matched))) => Some((Ok(Ok(matched)), Some((session, first_snapshots)))),
                 Ok(Some(Err(refused))) => {
                     // The box keeps the future of each request small.
-                    if let StreamPurpose::Entries(_, first_snapshots) = session.purpose
-                        && let Some(vote) = session.refused_by_empty_log
+                    if let Some(vote) = session.refused_by_empty_log
+                        && let Some(first_snapshots) = first_snapshots.take()
                         && Box::pin(first_snapshots.try_send(target, vote)).await
                     {
                         let outdated = io::Error::other("the follower has installed a snapshot since it responded");
@@ -267,7 +277,7 @@ where
         // Fail the request if the follower needs entries that compaction wants to purge. openraft does not purge
         // entries while they are being sent. After this error, it can purge them and send the follower a snapshot
         // instead. A request without entries fails too, because that is all that a corrupt log yields.
-        if let StreamPurpose::Entries(min_log_index, _) = self.purpose
+        if let StreamPurpose::Entries(min_log_index) = self.purpose
             && has.map_or(0, |has| has.index) < min_log_index.load(Ordering::Relaxed)
         {
             return Err(io::Error::other("the peer is too slow: the entries that it needs are no longer retained"));

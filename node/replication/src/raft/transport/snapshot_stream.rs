@@ -122,7 +122,7 @@ async fn run_and_back_off_on_error<T>(
         Err(error) => {
             log::warn!(
                 event = "snapshot_failed", peer_id:% = target, error:%;
-                "failed to send a snapshot to {target}, will retry: {error}"
+                "failed to send a snapshot to {target}: {error}"
             );
             tokio::time::sleep(RETRY_DELAY).await;
             Err(StreamingError::Network(NetworkError::new(&error)))
