@@ -236,11 +236,14 @@ impl Engine {
         // garbage collector could free a value that the view refers to.
         let status = self.shared.status.lock();
         let mut view = status.view.clone();
-        if access == TableAccess::CacheOnly {
-            // The last snapshot that drops a replaced table deletes its file, which blocks.
+        let values = if access == TableAccess::CacheOnly {
+            // The last snapshot that drops a replaced table or value file deletes it, which blocks.
             view.tables = Arc::new(view.tables.without_files());
-        }
-        Snapshot { view, access, values: self.value_log().view(), shared: self.shared.clone() }
+            self.value_log().view_without_files()
+        } else {
+            self.value_log().view()
+        };
+        Snapshot { view, access, values, shared: self.shared.clone() }
     }
 
     /// Returns a snapshot of only the batches that have been flushed.

@@ -307,6 +307,17 @@ impl ValueLog {
         self.current.lock().clone()
     }
 
+    /// Returns a view from which no value can be read, and which keeps no file from being deleted.
+    pub(crate) fn view_without_files(&self) -> ValueLogView {
+        let ValueLogView { dir, marks, repair_queue, files: _ } = &*self.current.lock();
+        ValueLogView {
+            dir: dir.clone(),
+            files: Default::default(),
+            marks: marks.clone(),
+            repair_queue: repair_queue.clone(),
+        }
+    }
+
     /// Returns the address after the last value.
     pub(crate) fn end_address(&self) -> u64 {
         self.tail.lock().end

@@ -132,3 +132,13 @@ fn a_small_read_needs_no_thread_while_its_rows_are_in_memory() {
     state.persist().unwrap();
     assert_eq!([list("few/", None), list("few/", None)], [None, Some(3)]);
 }
+
+#[test]
+fn a_read_from_memory_is_never_the_last_holder_of_a_value_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_started(&dir);
+    write_all(&state, [put("large", &"v".repeat(1_000))]);
+    let generation = state.current_generation();
+    let held_files = |access| generation.engine().unwrap().snapshot_with(access).values.files.len();
+    assert_eq!([TableAccess::Direct, TableAccess::CacheOnly].map(held_files), [1, 0]);
+}
