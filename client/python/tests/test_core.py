@@ -1,17 +1,19 @@
 """Rules that would take minutes to reach with real nodes. The core takes time as an argument, so these need no I/O."""
 
 import json
+from dataclasses import FrozenInstanceError, fields
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from muster_client import DataLossError, ProtocolError, Snapshot, UnavailableError
+from muster_client import DataLossError, Entry, ProtocolError, Snapshot, UnavailableError
 from muster_client._core import kv
 from muster_client._core.cache import CacheState
 from muster_client._core.call import Attempt, Call
 from muster_client._core.cluster import Cluster, Sighting
-from muster_client._core.messages import Cause, NoResponseError, Response, TemporaryProxyError
+from muster_client._core.codec import entry_from_json
+from muster_client._core.messages import Cause, NoResponseError, Request, Response, TemporaryProxyError
 from muster_client._core.routes import MAX_PAUSE, Routes
 from muster_client._core.session import DEDUP_WINDOW, Session
 from muster_client._core.settings import Settings
@@ -71,6 +73,33 @@ def test_a_watch_leaves_a_node_that_stays_without_a_leader() -> None:
     with pytest.raises(NoResponseError, match="no leader"):
         list(cursor.handle_data(progress))
     assert cursor.connect_request(in_background=True).query["start_revision"] == 7
+
+
+def test_plain_progress_moves_a_watch_like_any_other() -> None:
+    progress = b'event: progress\ndata: {"revision":6,"leader":"n","cluster_id":"c"}\nid: 6\n\n'
+    cursor = watch_prefix()
+    for other in (progress[:-1], progress * 2, progress.replace(b'"n"', b"null"), b"event: put\n\n" + progress):
+        assert cursor.handle_plain_progress(other) is None
+    assert cursor.handle_plain_progress(progress) == 6
+    assert cursor.connect_request(in_background=True).query["start_revision"] == 7
+    assert not list(cursor.handle_data(b"event: put\ndata: "))
+    assert cursor.handle_plain_progress(progress) is None
+
+
+def test_the_faster_constructors_set_every_field() -> None:
+    request = Request(**{field.name: object() for field in fields(Request)})
+    assert request.copy() == request
+    item = {"key": "k", "text": "v", "create_revision": 1, "modify_revision": 2, "version": 3, "ttl_ms": 500}
+    numbers = {"create_revision": 1, "modify_revision": 2, "version": 3, "ttl": 0.5}
+    entry = entry_from_json(item)
+    assert repr(entry) == repr(Entry(key="k", value=b"v", content_type=None, lease=None, **numbers))
+    with pytest.raises(FrozenInstanceError):
+        entry.key = "other"
+
+
+@pytest.mark.parametrize("key", ["a/b-c_d.e~", "...", "./", "a b", "a\n", "ä", "%2F", "k" * 1024])
+def test_text_and_bytes_give_the_same_path(key: str) -> None:
+    assert kv.get(key).path == kv.get(key.encode()).path
 
 
 def test_a_cache_does_not_go_back_in_time() -> None:

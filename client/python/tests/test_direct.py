@@ -142,6 +142,22 @@ def test_a_cancelled_call_closes_its_connection(proxy: Proxy, key: str) -> None:
         wait_until(lambda: proxy.open_connections == 2)
 
 
+def test_a_blocked_event_loop_sends_no_write_after_its_deadline(proxy: Proxy, key: str) -> None:
+    async def block() -> None:
+        time.sleep(0.02)  # noqa: ASYNC251
+
+    async def main(client: AsyncClient) -> None:
+        await asyncio.gather(client.get("any"), client.get("any"))
+        calls = [client.get("any"), client.put(key, "a", timeout=0.01), block()]
+        _, failure, _ = await asyncio.gather(*calls, return_exceptions=True)
+        assert isinstance(failure, UnavailableError)
+        assert not failure.maybe_applied
+
+    with connected(AsyncClient, proxy.address) as client:
+        asyncio.run(main(client))
+    assert b"PUT" not in proxy.requests
+
+
 def test_ctrl_c_ends_the_wait_for_a_response(proxy: Proxy, key: str) -> None:
     program = f"""
 import signal

@@ -61,8 +61,9 @@ assert not client._engine.direct_calls
 # The child has the greenlet too, which must leave the response to the parent.
 reading = begin_read()
 if (child := os.fork()) == 0:
-    reading.join(0.2)
-    os._exit(reading.ready())
+    gevent.get_hub().exception_stream = None
+    reading.join()
+    os._exit("forked process" not in str(reading.exception))
 assert gevent.monkey.get_original("os", "waitpid")(child, 0)[1] == 0
 print(reading.get().text)
 """

@@ -139,7 +139,7 @@ def call(engine: Engine, request: Request[T]) -> Steps[T]:
     """Sends a request, and returns its result."""
     direct = DirectCall(engine)
     try:
-        if direct.send(request):
+        if direct.prepare(request):
             yield direct
             if response := direct.finish():
                 return response.decode(request)

@@ -18,6 +18,8 @@ MAX_STORED_KEY = 16 << 10
 MIN_TTL = 1.0
 MAX_TTL = 10 * 365 * 24 * 3600.0
 
+_PLAIN_KEY = re.compile(rf"(?!\.\.?\Z)[\w./~-]{{1,{MAX_KEY}}}", re.ASCII)
+"""A valid key in which only slashes need escaping, as most are."""
 _MILLISECONDS = {
     "ms": 1,
     **dict.fromkeys(("s", "sec", "second", "seconds"), 1000),
@@ -59,6 +61,8 @@ def encode_key(key: Key) -> bytes:
 
 def quote_key(key: Key) -> str:
     """Returns a key as one segment of a URL path. Slashes are escaped too, so that proxies do not normalize them."""
+    if type(key) is str and _PLAIN_KEY.fullmatch(key):
+        return key.replace("/", "%2F")
     encoded = encode_key(key)
     if len(encoded) > MAX_KEY:
         raise InvalidArgumentError(f"the key is {len(encoded)} bytes long; the limit is {MAX_KEY} bytes")
@@ -69,6 +73,8 @@ def quote_key(key: Key) -> str:
 
 def normalize_key(key: Key) -> str:
     """Returns a key or a prefix in the form in which results show it."""
+    if type(key) is str and key.isascii() and len(key) <= MAX_KEY:
+        return key
     return encode_prefix(key).decode(errors="surrogateescape")
 
 

@@ -18,6 +18,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any
 
 from ..errors import (
@@ -115,8 +116,11 @@ class Call:
     def __init__(
         self, request: Request[Any], cluster: Cluster, now: float, count_addresses: Callable[[str], int] = lambda _: 1
     ) -> None:
-        if request.query.get("consistency", "") is None:
-            request = request.replace(query={**request.query, "consistency": cluster.settings.consistency})
+        self._query = request.query
+        if self._query.get("consistency", "") is None:
+            self._query = {**self._query, "consistency": cluster.settings.consistency}
+        self._is_local_read = self._query.get("consistency") == "local"
+        self._writes = request.writes
         self._count_addresses = count_addresses
         self._request = request
         self._cluster = cluster
@@ -162,7 +166,7 @@ class Call:
     @property
     def maybe_applied(self) -> bool:
         """Whether the write may be applied if the call ends now."""
-        return self._maybe_applied or (self._request.writes and bool(self._in_flight))
+        return self._maybe_applied or (self._writes and bool(self._in_flight))
 
     def is_overdue(self, now: float) -> bool:
         """Returns whether the call is still waiting for an attempt that has exceeded the usual limit."""
@@ -220,20 +224,20 @@ class Call:
         such as the order of the routes, where a lost update is harmless.
         """
         # Without a leader, a local read looks for a better node.
-        lacks_leader = self._request.is_local_read and "muster-leader" not in headers
+        lacks_leader = self._is_local_read and "muster-leader" not in headers
         is_healthy = "muster-node" in headers and "muster-successor" not in headers and not lacks_leader
         return status < 421 and is_healthy and headers.get("muster-cluster", "") == self._cluster.id
 
     def handle_response(self, attempt: Attempt, response: Response, now: float) -> bool:
         """Returns whether the response is the result of the call. For a read, that includes a node's 404."""
-        writes = self._request.writes
+        writes = self._writes
         self._cluster.follow_response(response)
         if self._cluster.is_foreign(response) or response.status == 421:
             self.handle_failure(attempt, self._foreign_node_error(response), now)
             return False
 
         # A late response of a node without a leader must not bring later reads back to that node.
-        lacks_leader = self._request.is_local_read and "muster-leader" not in response.headers
+        lacks_leader = self._is_local_read and "muster-leader" not in response.headers
         self._cluster.record_response(response, keeps_reads=not (self._request.to_leader or lacks_leader))
         if response.is_from_node and (response.is_success or (response.status == 404 and not writes)):
             # Avoid the nodes that were asked earlier. Those asked later had less time to respond.
@@ -274,7 +278,7 @@ class Call:
 
         is_unreachable = False
         if isinstance(error, NoResponseError):
-            self._maybe_applied |= self._request.writes and error.was_sent and not error.is_preliminary
+            self._maybe_applied |= self._writes and error.was_sent and not error.is_preliminary
             self._silent_nodes[attempt.endpoint] = str(error)
             is_unreachable = not error.was_sent and error.cause is not Cause.SLOW
             self._was_slow |= error.cause is Cause.SLOW
@@ -339,7 +343,7 @@ class Call:
             self._cluster.check_not_replaced(self._cluster_id, in_background=self._request.in_background)
         except ClusterReplacedError as replaced:
             raise self._final_error(replaced) from None
-        has_nodes = bool(routes.endpoints)
+        has_nodes = routes.has_nodes
         if not has_nodes and now + SEARCH_PAUSE < self._latest_start():
             # The client has followed a takeover, and the registries have not yet named a node of the successor.
             self.next_attempt_at = now + SEARCH_PAUSE
@@ -349,9 +353,11 @@ class Call:
         self._cluster_id = current_id or self._cluster_id
         to_leader = self._request.to_leader
         # An overdue attempt counts as timed out. As a last resort, its node is asked again on a new connection.
-        overdue = [attempt.endpoint for attempt in self._in_flight]
-        for endpoint in filter(routes.is_healthy, overdue):
-            routes.record_failure(endpoint, now)
+        overdue = []
+        for attempt in self._in_flight:
+            overdue.append(attempt.endpoint)
+            if routes.is_healthy(attempt.endpoint):
+                routes.record_failure(attempt.endpoint, now)
         return routes.pick_usable(now, to_leader=to_leader, excluded=overdue) or routes.pick(now, to_leader=to_leader)
 
     def _pick_hedge_endpoint(self, now: float) -> str | None:
@@ -374,22 +380,20 @@ class Call:
 
     def _prepare_request(self, head_timeout: float) -> Request[Any]:
         """Adds the parameters and headers that depend on the client's state or on the attempt."""
-        query = dict(self._request.query)
-        headers = dict(self._request.headers)
+        request = self._request.copy()
+        query = request.query = {**self._query}
         # The node must give up before the client does, so that the client still learns the outcome.
-        query["timeout"] = format_duration(
-            min(max(head_timeout - _response_margin(head_timeout), 0.001), MAX_NODE_WAIT)
-        )
-        if self._request.reads_own_writes or self._request.is_local_read:
+        query["timeout"] = _format_node_timeout(head_timeout)
+        if self._request.reads_own_writes or self._is_local_read:
             query["min_revision"] = max(int(query.get("min_revision") or 0), self._cluster.revision) or None
-        first_sent_at = self._first_sent_at if self._request.kind is Kind.RING_WRITE and self._maybe_applied else None
+        if self._maybe_applied and request.kind is Kind.RING_WRITE:
+            request.first_sent_at = self._first_sent_at
         if self._write_id:
             query["session"] = str(self._write_id)
         if self._idempotency_key:
-            headers["idempotency-key"] = self._idempotency_key
-        return self._request.replace(
-            query=query, headers=headers, cluster_id=self._cluster_id, first_sent_at=first_sent_at
-        )
+            request.headers = {**request.headers, "idempotency-key": self._idempotency_key}
+        request.cluster_id = self._cluster_id
+        return request
 
     def _avoid_node(self, endpoint: str, step: Next, now: float) -> float:
         """Steers the next attempt away from a node, and returns the pause before that attempt."""
@@ -410,18 +414,18 @@ class Call:
         self.next_attempt_at = now
 
     def _is_deduplicated(self, now: float) -> bool:
-        return not self._request.writes or now - self._first_sent_at < DEDUP_WINDOW
+        return not self._writes or now - self._first_sent_at < DEDUP_WINDOW
 
     def _latest_start(self) -> float:
         """Returns when the last attempt may start. A later write would turn a clean failure into an unknown outcome."""
-        if self._request.writes and not self._maybe_applied:
+        if self._writes and not self._maybe_applied:
             return self.deadline - _response_margin(self._timeout)
         return self.deadline
 
     def _foreign_node_error(self, response: Response) -> MusterError:
         message = self._cluster.describe_foreign_node(response)
         # A node rejects a request that names another cluster, but a client's first requests name none.
-        maybe_applied = self._request.writes and response.status != 421
+        maybe_applied = self._writes and response.status != 421
         return UnavailableError(message, code="wrong_cluster", maybe_applied=maybe_applied)
 
     def _final_error(self, error: MusterError | None) -> MusterError:
@@ -439,6 +443,11 @@ class Call:
             error.args = (f"the write may have been applied, because an attempt has an unknown outcome: {error}",)
             error.maybe_applied = True
         return error
+
+
+@lru_cache(16)
+def _format_node_timeout(head_timeout: float) -> str:
+    return format_duration(min(max(head_timeout - _response_margin(head_timeout), 0.001), MAX_NODE_WAIT))
 
 
 def _response_margin(timeout: float) -> float:

@@ -41,7 +41,7 @@ def get(
             return None
         if (etag := response.etag) is None:
             raise ValueError("the ETag header is missing")
-        return Entry(
+        return codec.new_entry(
             key=name,
             value=response.body,
             content_type=codec.normalize_content_type(response.headers.get("content-type")),

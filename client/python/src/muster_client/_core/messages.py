@@ -76,8 +76,8 @@ class Kind(Enum):
     """A request for a lock. It is idempotent, and one attempt may take all the time of the call."""
 
 
-# The objects that every call creates are not frozen, because that triples their cost. Nothing changes them.
-@dataclass(kw_only=True)
+# The objects that every call creates are not frozen, because that triples their cost.
+@dataclass(slots=True, kw_only=True)
 class Request(Generic[T_co]):
     """A request without the address of a node, and the function that decodes its response.
 
@@ -119,11 +119,24 @@ class Request(Generic[T_co]):
         """Whether a node may respond from its own copy of `/kv` without a quorum."""
         return self.query.get("consistency") == "local"
 
-    def replace(self, **changes: Any) -> "Request[T_co]":
-        """Like `dataclasses.replace`, in a fifth of the time."""
-        request: Request[T_co] = object.__new__(Request)
-        request.__dict__ = self.__dict__ | changes
-        return request
+    def copy(self) -> "Request[T_co]":
+        """Returns a copy to adjust for one attempt, in a fraction of the time of `dataclasses.replace`."""
+        return Request(
+            path=self.path,
+            decode=self.decode,
+            method=self.method,
+            query=self.query,
+            headers=self.headers,
+            body=self.body,
+            kind=self.kind,
+            to_leader=self.to_leader,
+            reads_own_writes=self.reads_own_writes,
+            streams=self.streams,
+            in_background=self.in_background,
+            cluster_id=self.cluster_id,
+            timeout=self.timeout,
+            first_sent_at=self.first_sent_at,
+        )
 
     def target(self, now: float) -> str:
         """Returns the path and the query, escaped, for a request that is sent now."""
@@ -188,7 +201,7 @@ class Response:
         """Parses the body of a successful response, and raises the error of any other response."""
         if not self.is_success:
             raise self.to_error(writes=False)
-        return json.loads(self.body)
+        return json.loads(self.body.decode())
 
     def decode(self, request: Request[T]) -> T:
         """Returns the result of `request`."""
@@ -254,10 +267,11 @@ class NoResponseError(MusterError):
 
 
 def _quote_parameter(value: str | bytes | int) -> str:
-    if isinstance(value, int):
+    if isinstance(value, str):
+        if value.isascii() and value.replace("-", "").isalnum():
+            return value
+    elif isinstance(value, int):
         return "true" if value is True else str(value)
-    if isinstance(value, str) and value.isascii() and value.replace("-", "").isalnum():
-        return value
     return quote(value, safe="")
 
 

@@ -42,6 +42,11 @@ class Routes:
         return [node.endpoint for node in self._nodes]
 
     @property
+    def has_nodes(self) -> bool:
+        """Whether any address is known."""
+        return bool(self._nodes)
+
+    @property
     def needs_leader_address(self) -> bool:
         """Whether the leader's id is known, but its address has not been searched for yet."""
         return self._leader_id not in (None, self._unreachable_leader_id) and self._find_leader() is None
@@ -54,8 +59,8 @@ class Routes:
     def pick_usable(self, now: float, *, to_leader: bool = False, excluded: Collection[str] = ()) -> str | None:
         """Returns the best address that is neither in backoff nor excluded."""
         leader = self._find_leader() if to_leader else None
-        for node in [leader, *self._nodes]:
-            if node and node.avoid_until <= now and node.endpoint not in excluded:
+        for node in [leader, *self._nodes] if leader else self._nodes:
+            if node.avoid_until <= now and node.endpoint not in excluded:
                 return node.endpoint
         return None
 

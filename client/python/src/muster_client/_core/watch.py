@@ -5,6 +5,7 @@ revision, the next connection repeats that revision from its start, and the curs
 """
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
@@ -19,6 +20,8 @@ RELAXED_PROGRESS_INTERVAL = 4.0
 """The same for a watch that relies on a heartbeat. Two heartbeats later, `IDLE_TIMEOUT` must not have passed."""
 IDLE_TIMEOUT = 6.0
 """How long a node may send nothing before the watch leaves it."""
+
+_PLAIN_PROGRESS = re.compile(rb'event: progress\ndata: [^\n]*"leader":"[^\n]*\nid: ([0-9]{1,20})\n\n')
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +99,18 @@ class WatchCursor:
             if message:
                 yield message
 
+    def handle_plain_progress(self, data: bytes | bytearray) -> int | None:
+        """Handles `data` if it is just one progress report with a leader, and returns its revision.
+
+        This is all that a quiet watch gets. Anything else is left for `handle_data`.
+        """
+        match = None if self._buffer else _PLAIN_PROGRESS.fullmatch(data)
+        if match is None:
+            return None
+        completed = int(match[1])
+        self._handle_progress(True, completed)
+        return completed
+
     def _handle_connected(self, response: Response) -> None:
         if not response.is_success:
             raise response.to_error(writes=False)
@@ -115,7 +130,8 @@ class WatchCursor:
             case b"put" | b"delete":
                 return self._handle_event(codec.event_from_json(json.loads(fields[b"data"])), completed)
             case b"progress":
-                return self._handle_progress(json.loads(fields[b"data"]), completed)
+                self._handle_progress(json.loads(fields[b"data"])["leader"] is not None, completed)
+                return Message(None, completed)
             case b"compacted" | b"error":
                 error = error_from_json(json.loads(fields[b"data"])["error"], self._endpoint, writes=False)
                 raise error if isinstance(error, AuthenticationError | CompactedError) else self._disconnect(str(error))
@@ -130,15 +146,13 @@ class WatchCursor:
             self._received = self._delivered = 0
         return Message(event if is_new else None, completed)
 
-    def _handle_progress(self, progress: codec.Json, completed: int | None) -> Message:
-        has_leader = progress["leader"] is not None
+    def _handle_progress(self, has_leader: bool, completed: int | None) -> None:
         # One report without a leader is an election, but two in a row suggest that the node is partitioned.
         if not has_leader and not self.has_leader:
             raise self._disconnect("the node has no leader")
         self.has_leader = has_leader
         if completed is not None and self._received == self._delivered:
             self._resume_from = completed + 1
-        return Message(None, completed)
 
     def _disconnect(self, reason: str) -> NoResponseError:
         return NoResponseError(self._endpoint, reason, was_sent=True)

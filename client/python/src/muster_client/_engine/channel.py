@@ -5,14 +5,16 @@ Unlike asyncio's transports, it belongs to no event loop, so it can pass between
 
 import contextlib
 import errno
+import importlib
 import os
+import select
 import socket
 import ssl
 import sys
 import weakref
 from collections.abc import Callable
 
-from .host import unpatched
+from .host import active_gevent, unpatched
 
 READ_SIZE = 64 << 10
 """Larger buffers would come from `mmap()`, which costs more than a small read."""
@@ -22,6 +24,7 @@ _TCP_USER_TIMEOUT = 18
 _TCP_NOTSENT_LOWAT = 25
 
 _new_socket = unpatched("socket", "socket")
+_new_poll = None if sys.platform == "win32" else unpatched("select", "poll")
 
 
 class Channel:
@@ -41,6 +44,9 @@ class Channel:
         self.unsent = b""
         self.is_in_handshake = False
         self._tls: ssl.SSLObject | None = None
+        self._poll = _new_poll and _new_poll()
+        if self._poll:
+            self._poll.register(self.descriptor, select.POLLIN)
         self._socket.setblocking(False)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
         self._connect_error = self._socket.connect_ex((address, port))
@@ -79,6 +85,18 @@ class Channel:
             self.unsent = self.unsent[self._socket.send(self.unsent) :]
         except BlockingIOError:
             return
+
+    def may_be_readable(self) -> bool:
+        """Returns false if `receive` would find nothing, at a fraction of its cost."""
+        return not self._poll or bool(self._poll.poll(0))
+
+    def wait_until_readable(self, timeout: float) -> None:
+        """Blocks the caller's thread or greenlet for at most `timeout` seconds."""
+        if gevent := active_gevent():
+            with gevent.Timeout(timeout, exception=False):
+                importlib.import_module("gevent.socket").wait_read(self.descriptor)
+        elif self._poll:
+            self._poll.poll(timeout * 1000)
 
     def receive(self, handle_data: Callable[[bytes], None]) -> bool:
         """Passes on the bytes that have arrived, if any. Returns false once the server has ended the connection."""

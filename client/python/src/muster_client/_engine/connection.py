@@ -5,7 +5,7 @@ would respond on behalf of a dead node.
 
 A connection has one owner at a time:
 
-    the I/O thread  ── detach ──>  the pool  <──>  a caller, which uses only `begin`, `receive` and `take_response`
+    the I/O thread  ── detach ──>  the pool  <──>  a caller, which uses none of the coroutines
           ▲                           │               │
           └───────── attach ──────────┴───────────────┘
 
@@ -61,6 +61,7 @@ class Connection:
     """A connection to one address, which serves one request at a time. Coroutines raise `OSError` or `TimeLimitError`.
 
     Attributes:
+        absorb: Is offered the unread part of a stream first. If it returns true, that part counts as read.
         exchange: The progress of the current request. The owner replaces it before each request.
         failure: Why the connection is of no more use.
         has_sent: Whether the server may have received some of the current request.
@@ -77,6 +78,7 @@ class Connection:
         self.address = address
         self.step = Step.CONNECT
         self.context = context
+        self.absorb: Callable[[bytearray], bool] | None = None
         self.exchange = Exchange(endpoint, address)
         self.failure: Exception | None = None
         self.has_sent = False
@@ -93,12 +95,17 @@ class Connection:
         self._is_open = False
         self._is_reading = False
         self._is_writing = False
+        # A method would cost a call of Python for each header.
+        self._raw_headers: dict[bytes, bytes] = {}
+        self.on_header = self._raw_headers.__setitem__
         self._parser = httptools.HttpResponseParser(self)
         self._changed = Signal()
         self._body = bytearray()
         self._unread = 0
         self._max_unread = MAX_RESPONSE
         self._is_reusable = False
+        self._first_piece = b""
+        self._is_only_piece = True
 
     async def open(self, attempt: Attempt, deadline: float) -> None:
         """Connects, and completes the TLS handshake. The connection is then attached."""
@@ -127,13 +134,12 @@ class Connection:
         self._set_interest(reads=False, writes=False)
         self._loop = None
 
-    def begin(self, request: Request[Any], authorization: str | None) -> None:
-        """Sends the head of a request and the first piece of its body, or sets `failure`."""
+    def prepare(self, request: Request[Any], authorization: str | None) -> None:
+        """Encodes the head of a request and the first piece of its body, or sets `failure`."""
         self.step = Step.SEND
         self.status = 0
         self.is_complete = False
-        self.sent_at = now()
-        target, body = request.target(self.sent_at), request.body
+        target, body = request.target(now()), request.body
         lines = [f"muster-path: {target}", *map(": ".join, request.headers.items())]
         if authorization:
             lines.append(f"authorization: {authorization}")
@@ -144,12 +150,18 @@ class Connection:
         # Ids of clusters and leases come from the network, and a line break in them could forge a request.
         if not "".join(lines).isprintable():
             self.failure = OSError("the head of the request contains a control character")
-        if self.failure:
             return
         head = "\r\n".join([f"{request.method} {target} HTTP/1.1", self._fixed_headers, *lines, "\r\n"])
-        self.has_sent = True
-        self._write(head.encode() + body[:PIECE])
-        if len(body) <= PIECE and not self.failure:
+        self._first_piece = head.encode() + body[:PIECE]
+        self._is_only_piece = len(body) <= PIECE
+
+    def begin(self) -> None:
+        """Sends what `prepare` has encoded, or sets `failure`."""
+        self.sent_at = now()
+        if not self.failure:
+            self.has_sent = True
+            self._write(self._first_piece)
+        if self._is_only_piece and not self.failure:
             self.step = Step.WAIT
 
     def receive(self) -> None:
@@ -176,7 +188,8 @@ class Connection:
         # Another attempt of the call may have begun its upload while this attempt was connecting.
         while len(body) > PIECE and now() < attempt.activity.busy_until:
             await race(asyncio.sleep(CHECK_INTERVAL), timeout=deadline - now())
-        self.begin(attempt.request, authorization)
+        self.prepare(attempt.request, authorization)
+        self.begin()
         self._update_interest()
         if len(body) <= PIECE:
             return
@@ -294,6 +307,9 @@ class Connection:
 
     def _handle_readable(self) -> None:
         self.receive()
+        if self.absorb and not (self.failure or self.is_complete) and self.absorb(self._body):
+            self._take_body()
+            return
         self._update_interest()
         self._changed.notify()
 
@@ -331,12 +347,13 @@ class Connection:
     def on_message_begin(self) -> None:
         if self.is_complete:
             raise _UnusableResponseError("there is no request for this response")
-        self.headers = {}
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        self.headers[name.lower().decode("latin-1")] = value.decode("utf-8", "replace")
+        self._raw_headers.clear()
 
     def on_headers_complete(self) -> None:
+        # The parser rejects headers that contain this separator.
+        names = b"\0".join(self._raw_headers).lower().decode("latin-1").split("\0")
+        values = b"\0".join(self._raw_headers.values()).decode("utf-8", "replace").split("\0")
+        self.headers = dict(zip(names, values))  # noqa: B905
         # A 1xx response is followed by the real one.
         if (status := self._parser.get_status_code()) >= 200:
             # A server may refuse a request before it has read all of it.

@@ -3,9 +3,9 @@
 Crossing to the I/O thread and back costs several times as much as a request. So the caller sends the request itself if
 there is an idle connection, and most calls end there:
 
-    send ──> wait ──> finish ──> the result, or a final error
-      │                 └──> a failure, or a hedge is due: `Engine.resume` continues the same `Call` and connection
-      └──> no idle connection: `Engine.call` starts from the beginning
+    prepare ──> wait ──> finish ──> the result, or a final error
+       │                   └──> a failure, or a hedge is due: `Engine.resume` continues the same `Call` and connection
+       └──> no idle connection: `Engine.call` starts from the beginning
 
 The caller takes no lock, because a signal handler or a finalizer can stop it anywhere for any time, and renewals must
 go on. `Call.is_routine` says what it may do to the client's shared state instead.
@@ -21,9 +21,9 @@ from typing import Any
 
 from .._core.call import Attempt, Call, Exchange
 from .._core.messages import Request, Response
+from ..errors import ClosedError, UnavailableError
 from .connection import Connection
 from .engine import Engine
-from .host import wait_until_readable
 from .tasks import now
 from .thread import CLOCK_CHECK_INTERVAL
 
@@ -45,8 +45,8 @@ class DirectCall:
         self._call: Call | None = None
         self._connection: Connection | None = None
 
-    def send(self, request: Request[Any]) -> bool:
-        """Sends the first attempt. Returns false, having sent nothing, if that needs the I/O thread."""
+    def prepare(self, request: Request[Any]) -> bool:
+        """Prepares the first attempt, and returns false if that needs the I/O thread."""
         engine = self._engine
         if not engine.admit_direct_call(self):
             return False
@@ -66,30 +66,33 @@ class DirectCall:
         self.deadline = call.deadline
         connection.exchange = Exchange(connection.endpoint, connection.address)
         attempt.activity.exchanges.append(connection.exchange)
-        connection.begin(attempt.request, engine.credentials.authorization)
+        connection.prepare(attempt.request, engine.credentials.authorization)
         return True
 
     def wait(self) -> None:
-        """Blocks until the response is complete, or the I/O thread is needed."""
+        """Sends the request, and blocks until the response is complete or the I/O thread is needed."""
         connection = self._connection
         assert connection
-        while timeout := self._time_to_wait(connection):
-            wait_until_readable(connection.channel.descriptor, timeout)
-            # A greenlet continues in a forked child, where it must not take the response away from the parent.
-            if self._engine.thread.is_inherited:
-                return
+        connection.begin()
+        while not connection.is_complete and (timeout := self._time_to_wait(connection)):
+            connection.channel.wait_until_readable(timeout)
+            self._check_not_forked()
             connection.receive()
 
     async def wait_async(self) -> None:
         """Like `wait`, but in the caller's event loop."""
         connection = self._connection
         assert connection
+        if len(self._engine.direct_calls) > 1:
+            await self._send_in_batch(connection)
+        else:
+            connection.begin()
         # Under freezegun, the loop's timers never fire.
         if type(time.monotonic) is not BuiltinFunctionType:
             return
-        loop = asyncio.get_running_loop()
-        descriptor = connection.channel.descriptor
-        while timeout := self._time_to_wait(connection):
+        while not connection.is_complete and (timeout := self._time_to_wait(connection)):
+            loop = asyncio.get_running_loop()
+            descriptor = connection.channel.descriptor
             woken = loop.create_future()
             timer = loop.call_later(timeout, _wake, woken)
             try:
@@ -98,8 +101,7 @@ class DirectCall:
             finally:
                 loop.remove_reader(descriptor)
                 timer.cancel()
-            if self._engine.thread.is_inherited:
-                return
+            self._check_not_forked()
             connection.receive()
 
     def cancel(self) -> None:
@@ -138,15 +140,38 @@ class DirectCall:
             engine.thread.call_soon(self._close_connection)
         engine.direct_calls.discard(weakref.ref(self))
 
+    async def _send_in_batch(self, connection: Connection) -> None:
+        """Sends the request together with those of other tasks, and takes the response if it comes soon."""
+        # Sending wakes a server on this machine, which may take over the core and evict our code from its caches.
+        # That costs least if the sends follow each other directly.
+        await asyncio.sleep(0)
+        self._check_not_forked()
+        self._attempt.timeout = self.deadline - now()
+        if self._attempt.timeout <= 0:
+            raise UnavailableError("timed out before sending the request, because the event loop was blocked")
+        connection.begin()
+        # The response often arrives while the other tasks run, which saves registering the socket and a timer.
+        await asyncio.sleep(0)
+        if connection.channel.may_be_readable():
+            self._check_not_forked()
+            connection.receive()
+
+    def _check_not_forked(self) -> None:
+        """Keeps a greenlet or a task that continues in a forked child away from the parent's connection."""
+        if self._engine.thread.is_inherited:
+            writes = self._attempt.request.writes
+            raise ClosedError("the call belongs to the parent of this forked process", maybe_applied=writes)
+
     def _time_to_wait(self, connection: Connection) -> float:
         """Returns how long to wait for the socket, or 0 if the caller has done its part."""
-        if connection.is_complete or connection.failure or connection.channel.unsent:
+        if connection.failure or connection.channel.unsent:
             return 0
         assert self._call
-        due = min(self._call.next_attempt_at, connection.sent_at + self._attempt.head_timeout)
+        due = min(self._call.next_attempt_at, connection.sent_at + self._attempt.head_timeout, self.deadline)
         if connection.status:
-            due = max(due, self._attempt.activity.busy_until)
-        return max(min(min(due, self.deadline) - now(), CLOCK_CHECK_INTERVAL), 0)
+            due = min(max(due, self._attempt.activity.busy_until), self.deadline)
+        left = due - now()
+        return min(left, CLOCK_CHECK_INTERVAL) if left > 0 else 0
 
     def _close_connection(self) -> None:
         if connection := self._take_connection():

@@ -10,7 +10,6 @@ moment, the worker hangs before it runs any Python. So the client starts no thre
 
 import importlib
 import os
-import select
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -65,7 +64,7 @@ def start_thread(function: Callable[[], object]) -> None:
 
 def new_waiter() -> tuple[Callable[[float], object], Callable[[], object]]:
     """Returns a function that blocks the caller for some seconds, and one with which any thread ends that wait."""
-    if gevent := _active_gevent():
+    if gevent := active_gevent():
         event = importlib.import_module("gevent.event").Event()
         return event.wait, partial(gevent.get_hub().loop.run_callback_threadsafe, event.set)
     # Unlike an event, a lock is implemented in C, so an interrupt cannot leave it in an inconsistent state.
@@ -74,24 +73,14 @@ def new_waiter() -> tuple[Callable[[float], object], Callable[[], object]]:
     return partial(lock.acquire, True), lock.release
 
 
-def wait_until_readable(descriptor: int, timeout: float) -> None:
-    """Blocks the caller's thread or greenlet for at most `timeout` seconds."""
-    if gevent := _active_gevent():
-        with gevent.Timeout(timeout, exception=False):
-            importlib.import_module("gevent.socket").wait_read(descriptor)
-        return
-    poll = select.poll()
-    poll.register(descriptor, select.POLLIN)
-    poll.poll(timeout * 1000)
-
-
 def callback_runner() -> Callable[[Callable[[], object]], None]:
     """Returns a function with which the I/O thread runs a callback of the caller: in a new greenlet or thread."""
-    if gevent := _active_gevent():
+    if gevent := active_gevent():
         return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
     return start_thread
 
 
-def _active_gevent() -> Any:
+def active_gevent() -> Any:
+    """Returns the module `gevent` if it has patched the program."""
     monkey = sys.modules.get("gevent.monkey")
     return sys.modules["gevent"] if monkey and monkey.is_anything_patched() else None

@@ -38,7 +38,8 @@ class Pool:
         for idle in reversed(self._idle):
             if idle.address == address and idle.endpoint == endpoint and idle.context is context and self._claim(idle):
                 # Nothing reads an idle connection. If the server has closed it, a write would get an unknown outcome.
-                idle.receive()
+                if idle.channel.may_be_readable():
+                    idle.receive()
                 if not idle.failure and now() - idle.idle_since < KEEP_ALIVE:
                     idle.has_sent = False
                     return idle

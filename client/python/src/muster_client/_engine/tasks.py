@@ -5,6 +5,7 @@ import math
 import sys
 import time
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from .host import forks_unsafely, start_thread
@@ -23,14 +24,14 @@ class TimeLimitError(Exception):
     """No coroutine of a race has finished in time."""
 
 
-def now() -> float:
-    """Returns monotonic seconds that include any time during which the machine was suspended."""
-    if sys.platform == "linux":
-        return time.clock_gettime(_CLOCK_BOOTTIME)
-    elif sys.platform == "darwin":
-        return time.clock_gettime(time.CLOCK_MONOTONIC)
-    else:
-        return time.monotonic()
+now: Callable[[], float]
+"""Returns monotonic seconds that include any time during which the machine was suspended."""
+if sys.platform == "linux":
+    now = partial(time.clock_gettime, _CLOCK_BOOTTIME)
+elif sys.platform == "darwin":
+    now = partial(time.clock_gettime, time.CLOCK_MONOTONIC)
+else:
+    now = time.monotonic
 
 
 def spawn(coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:

@@ -39,11 +39,10 @@ _HAS_POLL = sys.platform != "win32"
 if not hasattr(selectors, "PollSelector"):
     check_threads_can_run()
 
-# The state of epoll and kqueue lives in the kernel, where a forked child would change it for its parent too.
 if sys.platform == "win32":
-    _StatelessSelector = selectors.SelectSelector
+    _Selector = selectors.SelectSelector
 else:
-    _StatelessSelector = selectors.PollSelector
+    _Selector = selectors.PollSelector
 
 
 class IoThread:
@@ -134,11 +133,41 @@ def current_thread() -> IoThread:
     return _threads[generation]
 
 
-class _PausingSelector(_StatelessSelector):
+class _Epoll:
+    """epoll with the interface of `poll()`, whose every call would take longer with each quiet watch.
+
+    Its state lives in the kernel, so a finalizer in a forked child would change it for the parent too.
+    """
+
+    def __init__(self) -> None:
+        self._epoll = unpatched("select", "epoll")()
+        self._pid = os.getpid()
+
+    def register(self, descriptor: int, events: int) -> None:
+        self._change(self._epoll.register, descriptor, events)
+
+    def modify(self, descriptor: int, events: int) -> None:
+        self._change(self._epoll.modify, descriptor, events)
+
+    def unregister(self, descriptor: int) -> None:
+        self._change(self._epoll.unregister, descriptor)
+
+    def poll(self, milliseconds: int | None) -> Any:
+        return self._epoll.poll(milliseconds and milliseconds / 1000)
+
+    def _change(self, method: Callable[..., None], *arguments: int) -> None:
+        if self._pid == os.getpid():
+            method(*arguments)
+
+
+class _PausingSelector(_Selector):
     """Releases a lock while the event loop waits for its sockets."""
 
     # gevent replaces this attribute of the base class. Windows has no `poll()`, and ignores it.
-    _selector_cls = None if sys.platform == "win32" else unpatched("select", "poll")
+    if sys.platform == "linux":
+        _selector_cls = _Epoll
+    elif sys.platform != "win32":
+        _selector_cls = unpatched("select", "poll")
 
     def __init__(self, busy: Any) -> None:
         super().__init__()

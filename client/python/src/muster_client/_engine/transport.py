@@ -60,7 +60,7 @@ class Transport:
         return list(resolver.addresses)
 
     def lend_connection(self, endpoint: str, request: Request[Any]) -> Connection | None:
-        """Returns the idle connection that `send` would use, if `Connection.begin` can send the whole request.
+        """Returns the idle connection that `send` would use, if the request needs only one piece.
 
         Any thread may call it. The caller must put the connection back into the pool, or pass it to the I/O thread.
         """

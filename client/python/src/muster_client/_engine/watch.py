@@ -4,6 +4,7 @@ import asyncio
 import logging
 import math
 from collections import deque
+from collections.abc import Callable
 
 from .._core.messages import NoResponseError
 from .._core.retry import is_temporary
@@ -49,8 +50,11 @@ class EventStream:
     def __exit__(self, *_: object) -> None:
         self.disconnect()
 
-    async def receive(self) -> list[Message]:
-        """Waits for at least one message. After the first connection, it retries for as long as that can help."""
+    async def receive(self, on_progress: Callable[[int], None] | None = None) -> list[Message]:
+        """Waits for at least one message. After the first connection, it retries for as long as that can help.
+
+        Mere progress may go to `on_progress` instead, which costs much less than waking the task.
+        """
         messages: list[Message] = []
         while not messages:
             if self._final_error:
@@ -58,7 +62,7 @@ class EventStream:
             self._engine.cluster.check_not_replaced(self._cursor.cluster_id, in_background=True)
             connection = self._connection = self._connection or await self._connect()
             try:
-                data = await self._read(connection)
+                data = await self._read(connection, on_progress)
                 self._engine.cluster.check_not_replaced(self._cursor.cluster_id, in_background=True)
                 # The messages before an error count too, because the cursor has moved past them.
                 for message in self._cursor.handle_data(data):
@@ -83,7 +87,7 @@ class EventStream:
 
     async def wait_for_event(self) -> None:
         """Waits until a watched key changes."""
-        while not any(message.event for message in await self.receive()):
+        while not any(message.event for message in await self.receive(lambda _: None)):
             pass
 
     def disconnect(self) -> None:
@@ -97,14 +101,24 @@ class EventStream:
             self._connection.close()
             self._connection = None
 
-    async def _read(self, connection: Connection) -> bytes:
+    async def _read(self, connection: Connection, on_progress: Callable[[int], None] | None) -> bytes:
         follower = self._follower
         if follower is None:
             return await self._engine.transport.read_stream(connection, IDLE_TIMEOUT)
+
+        def absorb(data: bytearray) -> bool:
+            if on_progress is None or (completed := self._cursor.handle_plain_progress(data)) is None:
+                return False
+            follower.waiting_since = now()
+            on_progress(completed)
+            return True
+
+        connection.absorb = absorb
         follower.waiting_since = now()
         try:
             return await self._engine.transport.read_stream(connection, math.inf)
         finally:
+            connection.absorb = None
             follower.waiting_since = math.inf
 
     async def _open(self, *, in_background: bool) -> Connection:
@@ -194,7 +208,7 @@ class WatchBuffer(Resource):
         try:
             while True:
                 await self.changed.wait_until(lambda: len(self._messages) < MAX_BUFFERED)
-                self._add(await self._stream.receive())
+                self._add(await self._stream.receive(self._add_progress))
         except Exception as error:
             self._error = error
             self._stream.disconnect()
@@ -202,13 +216,19 @@ class WatchBuffer(Resource):
 
     def _add(self, messages: list[Message]) -> None:
         for message in messages:
-            if message.event or self._messages:
+            if message.event:
                 self._messages.append(message)
             else:
-                # Mere progress is no reason to wake the application.
-                self._quiet_revision = max(self._quiet_revision, message.completed or 0)
+                self._add_progress(message.completed or 0)
         if self._messages:
             self.changed.notify()
+
+    def _add_progress(self, revision: int) -> None:
+        if not self._messages:
+            # This is no reason to wake the application.
+            self._quiet_revision = max(self._quiet_revision, revision)
+        elif len(self._messages) < MAX_BUFFERED:
+            self._messages.append(Message(None, revision))
 
     async def _clean_up(self, timeout: float | None) -> None:
         self._stream.disconnect()
