@@ -402,18 +402,23 @@ impl RowHeader {
 /// u16 length of the content type (65535: none), the type, the value
 /// ```
 pub(crate) fn encode_key_row(head: RowHeader, content_type: Option<&[u8]>, value: &[u8]) -> Bytes {
+    let mut bytes = Vec::with_capacity(HEADER_BYTES + content_type.map_or(0, <[u8]>::len) + value.len());
+    append_key_row(head, content_type, value, &mut bytes);
+    bytes.into()
+}
+
+/// Like [`encode_key_row`], but appends the row to `bytes`.
+pub(crate) fn append_key_row(head: RowHeader, content_type: Option<&[u8]>, value: &[u8], bytes: &mut Vec<u8>) {
     // HTTP headers are far shorter than 65535 bytes.
     let content_type = content_type.filter(|text| text.len() < usize::from(NO_TYPE));
     let text = content_type.unwrap_or_default();
     let lease = head.lease.map_or(0, |id| id.0.get());
-    let mut bytes = Vec::with_capacity(HEADER_BYTES + text.len() + value.len());
     for number in [head.create, head.modify, head.version, lease, head.address.unwrap_or(NO_ADDRESS)] {
         bytes.extend_from_slice(&number.to_le_bytes());
     }
     bytes.extend_from_slice(&content_type.map_or(NO_TYPE, |text| text.len() as u16).to_le_bytes());
     bytes.extend_from_slice(text);
     bytes.extend_from_slice(value);
-    bytes.into()
 }
 
 /// Parses the header of a key's row or stub, and also returns the remaining bytes.

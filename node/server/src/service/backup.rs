@@ -3,7 +3,7 @@
 //! A backup contains `/kv` at a single revision, including leases, users and settings, but not the history. The ring
 //! has no point-in-time snapshot: each of its keys is at least as new as the start of the backup.
 
-use std::io::{self, Read};
+use std::io::{self, BufRead};
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
@@ -313,9 +313,19 @@ pub(crate) fn append_frame(record: &impl Serialize, into: &mut Vec<u8>) -> Resul
 }
 
 /// Reads and decodes one length-prefixed frame of a backup: the header, a `/kv` item, or an optional ring record.
-pub(crate) fn decode_next_frame<T: DeserializeOwned>(file: &mut impl Read) -> io::Result<T> {
-    let frame = read_frame(file)?;
-    postcard::from_bytes(&frame).map_err(|error| io::Error::other(format!("failed to decode a backup item: {error}")))
+pub(crate) fn decode_next_frame<T: DeserializeOwned>(file: &mut impl BufRead) -> io::Result<T> {
+    // Most frames lie within the buffer, and need no copy. `read_frame` reports or retries a failed read.
+    let decoded = if let Ok(buffered) = file.fill_buf()
+        && let Some((length, rest)) = buffered.split_first_chunk()
+        && let Some(frame) = rest.get(..u32::from_le_bytes(*length) as usize)
+    {
+        let (decoded, consumed) = (postcard::from_bytes(frame), length.len() + frame.len());
+        file.consume(consumed);
+        decoded
+    } else {
+        postcard::from_bytes(&read_frame(file)?)
+    };
+    decoded.map_err(|error| io::Error::other(format!("failed to decode a backup item: {error}")))
 }
 
 #[cfg(test)]
@@ -333,6 +343,18 @@ mod tests {
         assert!(append_frame(&not_utf8, &mut file).is_err());
         assert!(append_frame(&Bytes::from(vec![0; MAX_FRAME]), &mut file).is_err());
         assert!(file.is_empty());
+    }
+
+    #[test]
+    fn a_frame_may_end_anywhere_in_the_buffer() {
+        let texts = ["", "a", "a longer one"];
+        let mut file = Vec::new();
+        texts.iter().for_each(|text| append_frame(text, &mut file).unwrap());
+        for capacity in 1..=file.len() {
+            let mut reader = io::BufReader::with_capacity(capacity, &file[..]);
+            assert_eq!(texts.map(|_| decode_next_frame::<String>(&mut reader).unwrap()), texts);
+            assert!(decode_next_frame::<String>(&mut reader).is_err());
+        }
     }
 
     #[test]

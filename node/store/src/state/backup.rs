@@ -9,8 +9,6 @@
 //!
 //! Memory stays bounded however many keys and leases there are, because the sorts spill to disk.
 
-use bytes::Bytes;
-
 use super::apply::encode_row_value;
 use super::{ClusterRows, Generation, State, read, to_apply_progress};
 use crate::engine::{RowSorter, Rows, WriteRow};
@@ -45,11 +43,12 @@ impl State {
                 generation: &generation,
                 applied: &mut applied,
                 batch: &mut batch,
-                tables: TableWriter { write, last_name: Vec::new() },
+                tables: TableWriter { write, name: Vec::new(), previous_name: Vec::new() },
                 lease_index: Some(new_sorter()),
                 changes: (order == KeyOrder::History).then(new_sorter),
                 leases: new_sorter(),
                 leased_keys: new_sorter(),
+                buffer: Vec::new(),
             };
             items(&mut |item| loader.add_item(item))?;
             loader.finish()
@@ -81,6 +80,8 @@ struct BackupLoader<'a> {
     leases: RowSorter,
     /// The rows that list the keys of the leases that have several.
     leased_keys: RowSorter,
+    /// Is reused for the row of each key.
+    buffer: Vec<u8>,
 }
 
 const LEASE_TAG: u8 = 0;
@@ -97,11 +98,16 @@ impl BackupLoader<'_> {
             }
             Item::Lease { id, ttl_ms, is_key_ttl } => self.add_lease(id, ttl_ms, is_key_ttl)?,
             Item::Key(key, found) => {
-                let stored = found.map(|found| self.store_row(&key, found)).transpose()?.unwrap_or_default();
+                let mut stored = std::mem::take(&mut self.buffer);
+                stored.clear();
+                if let Some(found) = found {
+                    self.store_row(found, &mut stored)?;
+                }
                 match &mut self.changes {
                     Some(changes) => changes.push(&key, &[&stored])?,
                     None => self.write_key(&key, &stored)?,
                 }
+                self.buffer = stored;
             }
             Item::End => {}
         }
@@ -116,20 +122,21 @@ impl BackupLoader<'_> {
         self.leases.push(&rows::lease_row_name(id), &[&[LEASE_TAG], &encode_row_value(&lease)?])
     }
 
-    /// Encodes the row of a key, and moves it to the value log if it is large. Returns the row or its stub.
-    fn store_row(&mut self, key: &[u8], found: KeyRecord) -> Result<Bytes, StateError> {
+    /// Encodes a key into the empty `row`. A large row moves to the value log, and leaves its stub there.
+    fn store_row(&mut self, found: KeyRecord, row: &mut Vec<u8>) -> Result<(), StateError> {
         let KeyRecord { value, content_type, create_revision, modify_revision, version, lease } = found;
         let head = RowHeader { create: create_revision, modify: modify_revision, version, lease, address: None };
-        let row = rows::encode_key_row(head, content_type.as_deref(), &value);
+        rows::append_key_row(head, content_type.as_deref(), &value, row);
         let engine = self.generation.engine()?;
         if !engine.value_log().should_store_row_of_len(row.len()) {
-            return Ok(row);
+            return Ok(());
         }
-        let summary = rows::row_without_value(&row).ok_or_else(|| self.generation.corrupt_row_error(key))?;
-        let (stub, end) = engine.value_log().append(&row, &summary).map_err(|error| engine.convert_error(error))?;
+        let summary = &row[..row.len() - value.len()];
+        let (stub, end) = engine.value_log().append(row, summary).map_err(|error| engine.convert_error(error))?;
         self.batch.insert(values::END.to_vec(), Some(end.to_le_bytes().to_vec().into()));
         engine.sync_values_in_background();
-        Ok(stub)
+        stub[..].clone_into(row);
+        Ok(())
     }
 
     /// Writes the final row or stub of a key. Does nothing if `stored` is empty, which means that the key is deleted.
@@ -139,7 +146,7 @@ impl BackupLoader<'_> {
         if let Some(id) = head.lease {
             self.leases.push(&rows::lease_row_name(id), &[&[KEY_TAG], key])?;
         }
-        self.tables.write(&rows::row_name(KEY, key), stored)
+        self.tables.write(&[KEY], key, stored)
     }
 
     fn write_lease_index(&mut self) -> Result<(), StateError> {
@@ -176,7 +183,7 @@ impl BackupLoader<'_> {
                     leased_keys.push(&rows::leased_row_name(id, &key), &[])?;
                 }
             }
-            tables.write(&name, &encode_row_value(&lease)?)?;
+            tables.write(&[], &name, &encode_row_value(&lease)?)?;
         }
         tables.write_all(leased_keys)
     }
@@ -185,22 +192,26 @@ impl BackupLoader<'_> {
 /// Writes rows into tables, and refuses those that are out of order, because `lsm-tree` would panic.
 struct TableWriter<'a> {
     write: &'a mut WriteRow<'a>,
-    last_name: Vec<u8>,
+    name: Vec<u8>,
+    previous_name: Vec<u8>,
 }
 
 impl TableWriter<'_> {
-    fn write(&mut self, name: &[u8], value: &[u8]) -> Result<(), StateError> {
-        if *name <= *self.last_name {
+    /// Writes the row named `prefix` followed by `key`.
+    fn write(&mut self, prefix: &[u8], key: &[u8], value: &[u8]) -> Result<(), StateError> {
+        std::mem::swap(&mut self.name, &mut self.previous_name);
+        prefix.clone_into(&mut self.name);
+        self.name.extend_from_slice(key);
+        if self.name <= self.previous_name {
             return Err(StateError::UnorderedBackup);
         }
-        name.clone_into(&mut self.last_name);
-        (self.write)(name, value)
+        (self.write)(&self.name, value)
     }
 
     fn write_all(&mut self, rows: RowSorter) -> Result<(), StateError> {
         let mut rows = rows.into_sorted()?;
         while let Some((name, value)) = rows.next_row()? {
-            self.write(&name, &value)?;
+            self.write(&[], &name, &value)?;
         }
         Ok(())
     }

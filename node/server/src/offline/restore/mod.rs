@@ -17,7 +17,7 @@ mod ring;
 
 use std::error::Error;
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read, Seek};
+use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use muster_api::backup::{Summary, read_header};
@@ -575,7 +575,7 @@ impl Source {
     }
 
     /// Returns the frames of the ring. Call this after [`Self::for_each_item`].
-    fn ring_records(&mut self) -> Option<Box<dyn Read + '_>> {
+    fn ring_records(&mut self) -> Option<Box<dyn BufRead + '_>> {
         match self {
             Self::Backup(file) => Some(Box::new(file)),
             Self::Archive(archive) => Some(Box::new(BufReader::new(&archive.replay.ring))),
