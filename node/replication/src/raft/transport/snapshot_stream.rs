@@ -228,7 +228,10 @@ async fn measure_snapshot(view: Box<SnapshotView>, reason: Reason) -> io::Result
         // The exact size costs a scan. That is worth it only if a refusal would leave the follower with nothing.
         let size = match reason {
             Reason::Purged => view.estimate_size()?,
-            Reason::Cheaper => view.estimate_size_with_garbage()?,
+            // Announce all of it as optional, like a history. A follower without room then reports no shortage.
+            Reason::Cheaper => {
+                SnapshotSize { state_bytes: 0, history_bytes: view.estimate_size_with_garbage()?.total_bytes() }
+            }
         };
         Ok((size, view))
     };
