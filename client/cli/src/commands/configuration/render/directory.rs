@@ -115,19 +115,20 @@ impl Directory {
             && self.root.open_own(version).is_ok_and(|version| version::is_intact(&version, files, self.access))
     }
 
-    /// Writes a version without publishing it, and returns its path.
-    pub(super) fn stage(&self, files: &Files) -> io::Result<PathBuf> {
+    /// Begins a version without publishing it, and returns its path. With `has_drafts`, it can be validated there.
+    pub(super) fn stage(&self, files: &Files, has_drafts: bool) -> io::Result<PathBuf> {
         self.check_names(files)?;
         self.state.remove_tree(STAGED.as_ref())?;
         let staged = version::create_directory(&self.state, STAGED.as_ref(), self.access)
-            .map_err(|error| io::Error::other(format!("failed to write \"./\": {error}")))?;
-        let published = self.current_version().and_then(|version| self.root.open_own(version).ok());
-        version::write(&staged, published.as_ref(), files, self.access)?;
+            .map_err(|error| version::write_error("".as_ref(), &error))?;
+        version::prepare(&staged, files, self.access, has_drafts)?;
         Ok(self.path.join(STATE).join(STAGED))
     }
 
-    /// Switches to the staged version, which has these files.
-    pub(super) fn publish(&self, revision: u64, files: &Files) -> io::Result<()> {
+    /// Completes the version that was staged with these arguments, and switches to it.
+    pub(super) fn publish(&self, revision: u64, files: &Files, has_drafts: bool) -> io::Result<()> {
+        let published = self.current_version().and_then(|version| self.root.open_own(version).ok());
+        version::complete(&self.state.open_own(STAGED)?, published.as_ref(), files, self.access, has_drafts)?;
         // Other files may have appeared during the validation.
         self.check_names(files)?;
         let version = format!("..{revision}-{:08x}-{}", rand::random::<u32>(), self.fingerprint(files));

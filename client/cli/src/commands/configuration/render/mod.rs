@@ -257,11 +257,12 @@ impl Renderer {
             return Ok(files);
         }
 
-        let staged = self.directory.stage(&files)?;
+        let has_drafts = self.options.validate.is_some();
+        let staged = self.directory.stage(&files, has_drafts)?;
         if let Some(command) = self.options.validate.clone() {
             self.run_command("--validate", command, &staged).await?;
         }
-        self.directory.publish(contents.revision, &files)?;
+        self.directory.publish(contents.revision, &files, has_drafts)?;
 
         let (revision, count) = (contents.revision, files.len());
         // The files matter more than a closed standard output.

@@ -1,10 +1,12 @@
 //! Writes and checks the files of one version.
 //!
 //! A file that has not changed is a hard link to the file of the published version, so it costs no write and no fsync.
+//! But a validation must not see such links, because by editing one it would change the published version. It gets
+//! *drafts*: copies of all files, which are not fsynced. The unchanged drafts are replaced with links afterwards.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::fs::Metadata;
+use std::fs::{File, Metadata};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
@@ -17,32 +19,63 @@ use super::handle::{CREATE_NEW, Handle};
 /// The contents of files, by relative paths without `..`.
 pub(super) type Files = BTreeMap<PathBuf, Bytes>;
 
-/// Fills the empty directory `staged` with `files`, and makes them durable.
-pub(super) fn write(staged: &Handle, published: Option<&Handle>, files: &Files, access: Access) -> io::Result<()> {
-    let failed = |path: &Path, error: io::Error| {
-        io::Error::other(format!("failed to write {:?}: {error}", Path::new(".").join(path)))
-    };
-    let directories = group_by_directory(files);
+/// Creates the directories of `files` in the empty directory `staged`. With `has_drafts`, also writes all files, but
+/// fsyncs none.
+pub(super) fn prepare(staged: &Handle, files: &Files, access: Access, has_drafts: bool) -> io::Result<()> {
     // Parents sort before their children.
-    for path in directories.keys() {
-        if let Some((parent, name)) = path.parent().zip(path.file_name()) {
-            let created = staged.open_own(parent).and_then(|parent| create_directory(&parent, name, access));
-            created.map_err(|error| failed(path, error))?;
+    for (path, files) in group_by_directory(files) {
+        let directory = match path.parent().zip(path.file_name()) {
+            Some((parent, name)) => staged.open_own(parent).and_then(|parent| create_directory(&parent, name, access)),
+            None => staged.open_own(path),
+        };
+        let directory = directory.map_err(|error| write_error(path, &error))?;
+        if has_drafts {
+            for (name, content) in files {
+                create_file(&directory, name, content, access)
+                    .map_err(|error| write_error(&path.join(name), &error))?;
+            }
         }
     }
-    for (path, files) in directories {
+    Ok(())
+}
+
+/// Gives a [prepared](prepare) version its final files, and makes it durable.
+pub(super) fn complete(
+    staged: &Handle,
+    published: Option<&Handle>,
+    files: &Files,
+    access: Access,
+    has_drafts: bool,
+) -> io::Result<()> {
+    for (path, files) in group_by_directory(files) {
         let directory = staged.open_own(path)?;
         let metadata = directory.0.metadata()?;
         let previous = published.and_then(|published| published.open_own(path).ok());
-        for (name, content) in files {
-            // A link can fail, because some file systems have none.
-            let is_linked = previous.as_ref().is_some_and(|previous| {
-                metadata_if_equal(previous, name, content).is_some_and(|file| access.matches_new_file(&file, &metadata))
-                    && linkat(&previous.0, name, &directory.0, name, AtFlags::empty()).is_ok()
-            });
-            if !is_linked {
-                create_file(&directory, name, content, access).map_err(|error| failed(&path.join(name), error))?;
+        let complete_file = |name: &OsStr, content: &[u8]| {
+            let is_right_in = |directory: &Handle| {
+                metadata_if_equal(directory, name, content)
+                    .is_some_and(|file| access.matches_new_file(&file, &metadata))
+            };
+            let unchanged = previous.as_ref().filter(|previous| is_right_in(previous));
+            if has_drafts {
+                // Whatever the validation has made of a draft is published, even its deletion.
+                if unchanged.is_none() || !is_right_in(&directory) {
+                    return match directory.open_file(name, OFlags::RDONLY) {
+                        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                        draft => draft?.sync_all(),
+                    };
+                }
+                directory.unlink(name)?;
             }
+            // A link can fail, because some file systems have none.
+            if unchanged.is_some_and(|previous| linkat(&previous.0, name, &directory.0, name, AtFlags::empty()).is_ok())
+            {
+                return Ok(());
+            }
+            create_file(&directory, name, content, access)?.sync_all()
+        };
+        for (name, content) in files {
+            complete_file(name, content).map_err(|error| write_error(&path.join(name), &error))?;
         }
         directory.0.sync_all()?;
     }
@@ -68,11 +101,15 @@ pub(super) fn create_directory(parent: &Handle, name: &OsStr, access: Access) ->
     Ok(directory)
 }
 
-fn create_file(directory: &Handle, name: &OsStr, content: &[u8], access: Access) -> io::Result<()> {
+fn create_file(directory: &Handle, name: &OsStr, content: &[u8], access: Access) -> io::Result<File> {
     let mut file = directory.open_file(name, CREATE_NEW)?;
     file.write_all(content)?;
     access.apply(&file)?;
-    file.sync_all()
+    Ok(file)
+}
+
+pub(super) fn write_error(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::other(format!("failed to write {:?}: {error}", Path::new(".").join(path)))
 }
 
 /// Returns the metadata of a file, if it is a regular file with exactly this content.
