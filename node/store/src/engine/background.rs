@@ -15,7 +15,7 @@ use super::collector::LastCollection;
 use super::garbage::{Garbage, MergeSchedule};
 use super::memtable::Memtable;
 use super::pace::WriteThrottle;
-use super::table_cache::TableCache;
+use super::read_cache::ReadCache;
 use super::view::{Tables, View};
 use super::{Rows, precheck};
 use crate::corruption;
@@ -77,7 +77,7 @@ pub(super) struct EngineShared {
     pub(super) throttle: Arc<WriteThrottle>,
     pub(super) events: Arc<EventLog>,
     pub(super) values: ValueLog,
-    pub(super) table_cache: TableCache,
+    pub(super) read_cache: ReadCache,
     pub(super) corruption_marks: Arc<CorruptionMarks>,
     pub(super) status: Mutex<EngineStatus>,
     /// Notified whenever `status.changes` increases, and when the engine closes.

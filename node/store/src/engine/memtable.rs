@@ -1,7 +1,7 @@
 //! The most recently written rows. Live rows and tombstones are kept apart, so that a scan pays only for the tombstones
 //! that hide a row.
 
-use std::ops::Bound::{self, Included};
+use std::ops::Bound::{self, Excluded, Included};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -101,6 +101,17 @@ impl RowSet {
         Some(Bytes::copy_from_slice(value))
     }
 
+    /// Iterates over the rows in a range, in order.
+    pub(super) fn between<'a>(
+        &'a self,
+        start: Bound<&'a [u8]>,
+        end: Bound<&'a [u8]>,
+    ) -> impl Iterator<Item = RowRef<'a>> {
+        let rows = self.rows.range::<_, [u8]>((start, end)).map(|(name, value)| (&name[..], &value[..]));
+        let bulk_row = move |start| self.bulk_rows.as_ref()?.first_between(start, end);
+        merge_sorted(rows, std::iter::successors(bulk_row(start), move |(name, _)| bulk_row(Excluded(*name))))
+    }
+
     pub(super) fn first_between(&self, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Option<RowRef<'_>> {
         let row = self.rows.range::<_, [u8]>((start, end)).next().map(|(name, value)| (&name[..], &value[..]));
         let bulk_row = self.bulk_rows.as_ref().and_then(|rows| rows.first_between(start, end));
@@ -108,7 +119,10 @@ impl RowSet {
     }
 }
 
-fn merge_sorted<T: Ord>(left: impl Iterator<Item = T>, right: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
+pub(super) fn merge_sorted<T: Ord>(
+    left: impl Iterator<Item = T>,
+    right: impl Iterator<Item = T>,
+) -> impl Iterator<Item = T> {
     let mut left = left.peekable();
     let mut right = right.peekable();
     std::iter::from_fn(move || match (left.peek(), right.peek()) {

@@ -24,12 +24,12 @@ mod live_values;
 mod memtable;
 mod pace;
 pub(crate) mod precheck;
+mod read_cache;
 mod repair;
 mod scan;
 mod snapshot;
 mod sorted_rows;
 mod sorter;
-mod table_cache;
 mod verify;
 mod view;
 
@@ -49,12 +49,12 @@ pub(crate) use self::garbage::Garbage;
 pub(crate) use self::live_values::{LiveValues, SearchStep};
 use self::memtable::Memtable;
 use self::pace::{MergeFilterFactory, WriteThrottle};
+use self::read_cache::ReadCache;
+pub(crate) use self::read_cache::TableAccess;
 pub(crate) use self::scan::RowIter;
 pub(crate) use self::snapshot::Snapshot;
 pub(crate) use self::sorted_rows::{BulkRows, SortedRows};
 pub(crate) use self::sorter::RowSorter;
-pub(crate) use self::table_cache::TableAccess;
-use self::table_cache::TableCache;
 pub(crate) use self::verify::TableCheck;
 use self::view::{Tables, View};
 use crate::corruption::CorruptionMarks;
@@ -70,8 +70,8 @@ use crate::values::ValueLog;
 /// The block cache gets `--cache-size` divided by this number, and the row cache gets the rest. The block cache serves
 /// scans, and reads that miss the row cache.
 const BLOCK_CACHE_DIVISOR: u64 = 8;
-/// The same for the [table cache](table_cache). Only `/kv` fills it, and takes its size from the row cache.
-pub(crate) const TABLE_CACHE_DIVISOR: u64 = 16;
+/// The same for the [read cache](read_cache). Only `/kv` fills it, and takes its size from the row cache.
+pub(crate) const READ_CACHE_DIVISOR: u64 = 16;
 
 /// The rows to change. `None` removes a row.
 pub(crate) type Rows = BTreeMap<Vec<u8>, Option<Bytes>>;
@@ -149,7 +149,7 @@ impl Engine {
             throttle: pace,
             events,
             values: ValueLog::new(&dir.join("values"), marks.clone(), thresholds),
-            table_cache: TableCache::new(cache_bytes / TABLE_CACHE_DIVISOR),
+            read_cache: ReadCache::new(cache_bytes / READ_CACHE_DIVISOR),
             corruption_marks: marks,
             status: Mutex::new(status),
             changed: Condvar::new(),
@@ -185,6 +185,10 @@ impl Engine {
 
     pub(crate) fn thresholds(&self) -> &'static Thresholds {
         self.shared.thresholds
+    }
+
+    pub(crate) fn read_cache(&self) -> &ReadCache {
+        &self.shared.read_cache
     }
 
     /// Returns the share of `cache_bytes` that is available for the row cache.

@@ -1,6 +1,7 @@
 //! Iterates over the live rows of a snapshot, and skips the [dead ranges](super::dead_ranges) of its tables.
 
 use std::cmp::Ordering;
+use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
@@ -9,14 +10,17 @@ use lsm_tree::Slice;
 
 use super::background::EngineShared;
 use super::dead_ranges::next_row_name;
-use super::memtable::Memtable;
-use super::table_cache::TableAccess;
+use super::memtable::{Memtable, merge_sorted};
+use super::read_cache::TableAccess;
 use super::view::{Range, RawTableRows, View};
 use crate::error::StateError;
 use crate::model::ReadError;
 
 /// The most rows that a scan returns if it may not block. Other requests are waiting for its thread.
 const MAX_ROWS_WITHOUT_BLOCKING: usize = 128;
+/// How many rows a scan copies from the memtables for one seek. It begins with few, since many scans need only one row.
+const FIRST_BATCH_ROWS: usize = 3;
+const MAX_BATCH_ROWS: usize = 64;
 
 /// An iterator over the names and values of rows. A row in a memtable shadows the same row in a table.
 pub(crate) struct RowIter {
@@ -28,7 +32,13 @@ pub(crate) struct RowIter {
 
 impl RowIter {
     pub(super) fn new(shared: Arc<EngineShared>, view: View, access: TableAccess, range: Range) -> Self {
-        let memory = MemoryRows { memtable: view.memtable.clone(), sealed: view.sealed.clone(), range: range.clone() };
+        let memory = MemoryRows {
+            memtable: view.memtable.clone(),
+            sealed: view.sealed.clone(),
+            rest: Some(range.clone()),
+            batch: VecDeque::new(),
+            batch_rows: FIRST_BATCH_ROWS,
+        };
         let rows_left = if access == TableAccess::CacheOnly { MAX_ROWS_WITHOUT_BLOCKING } else { usize::MAX };
         Self { memory: memory.peekable(), tables: TableRows::new(shared, view, access, range).peekable(), rows_left }
     }
@@ -61,26 +71,42 @@ impl Iterator for RowIter {
 struct MemoryRows {
     memtable: Memtable,
     sealed: Memtable,
-    range: Range,
+    /// The range that follows `batch`, unless it is known to have no rows.
+    rest: Option<Range>,
+    batch: VecDeque<(Slice, Slice)>,
+    /// The size of the next batch.
+    batch_rows: usize,
+}
+
+impl MemoryRows {
+    fn read_batch(&mut self, (start, end): Range) {
+        let (from, to) = (start.as_ref().map(|row| &row[..]), end.as_ref().map(|row| &row[..]));
+        let newer = self.memtable.live.between(from, to).map(|(row, value)| (row, false, value));
+        let older = self.sealed.live.between(from, to).map(|(row, value)| (row, true, value));
+        for (row, is_sealed, value) in merge_sorted(newer, older) {
+            // The newer memtable may have replaced or deleted the row.
+            if is_sealed && self.memtable.get(row).is_some() {
+                continue;
+            }
+            self.batch.push_back((row.into(), value.into()));
+            if self.batch.len() == self.batch_rows {
+                self.rest = Some((Excluded(row.into()), end.clone()));
+                break;
+            }
+        }
+        self.batch_rows = MAX_BATCH_ROWS.min(4 * self.batch_rows);
+    }
 }
 
 impl Iterator for MemoryRows {
     type Item = (Slice, Slice);
 
     fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            let start = self.range.0.as_ref().map(|row| &row[..]);
-            let end = self.range.1.as_ref().map(|row| &row[..]);
-            let newer = self.memtable.live.first_between(start, end);
-            let older = self.sealed.live.first_between(start, end);
-            // If both memtables have a row, the newer memtable wins.
-            let (row, value) = newer.into_iter().chain(older).min_by_key(|(row, _)| *row)?;
-            let row = Slice::from(row);
-            self.range.0 = Excluded(row.clone());
-            if older.is_none() || self.memtable.tombstones.get(&row).is_none() {
-                return Some((row, value.into()));
-            }
+        if self.batch.is_empty() {
+            let rest = self.rest.take()?;
+            self.read_batch(rest);
         }
+        self.batch.pop_front()
     }
 }
 
@@ -101,7 +127,7 @@ impl TableRows {
     fn new(shared: Arc<EngineShared>, view: View, access: TableAccess, range: Range) -> Self {
         let start = first_row_name(&range);
         let start = view.dead_ranges.find_end(&start).cloned().unwrap_or(start);
-        let rows = shared.table_cache.scan(&view.tables, access, start.clone(), range.1.clone());
+        let rows = shared.read_cache.scan(&view.tables, access, start.clone(), range.1.clone());
         Self { shared, view, access, range, rows, next_tombstone: Some(start) }
     }
 
@@ -122,7 +148,7 @@ impl TableRows {
                 && let Some(end) = self.view.dead_ranges.find_end(&row.key.user_key)
             {
                 self.rows =
-                    self.shared.table_cache.scan(&self.view.tables, self.access, end.clone(), self.range.1.clone());
+                    self.shared.read_cache.scan(&self.view.tables, self.access, end.clone(), self.range.1.clone());
             }
         };
         #[cfg(test)]

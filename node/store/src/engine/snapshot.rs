@@ -8,10 +8,11 @@ use lsm_tree::Slice;
 use lsm_tree::range::prefix_to_range;
 
 use super::background::EngineShared;
+use super::read_cache::TableAccess;
 use super::scan::RowIter;
-use super::table_cache::TableAccess;
 use super::view::{Range, View};
 use crate::error::StateError;
+use crate::options::Thresholds;
 use crate::rows::{APPLIED, AppliedState, encode_applied_state};
 use crate::values;
 use crate::values::ValueLogView;
@@ -28,11 +29,15 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
+    pub(crate) fn thresholds(&self) -> &'static Thresholds {
+        self.shared.thresholds
+    }
+
     pub(crate) fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
         if let Some(found) = self.view.get_from_memory(row) {
             return Ok(found);
         }
-        let found = self.shared.table_cache.get(&self.view.tables, self.access, row);
+        let found = self.shared.read_cache.get(&self.view.tables, self.access, row);
         found.map_err(|error| self.access.convert_error(&self.shared, &error))
     }
 

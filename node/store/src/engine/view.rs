@@ -79,7 +79,7 @@ impl Tables {
         }
     }
 
-    /// Returns a stand-in that only identifies this set of tables in the [cache](super::table_cache). It has no rows.
+    /// Returns a stand-in that only identifies this set of tables in the [cache](super::read_cache). It has no rows.
     pub(super) fn without_files(&self) -> Self {
         Self { sizes: HashMap::new(), get: Box::new(|_| Ok(None)), overlapping_runs: Box::new(|_| Vec::new()), ..*self }
     }

@@ -7,8 +7,8 @@ use super::EventLogPosition;
 use super::record::parse_records_unchecked;
 use crate::threads::Mutex;
 
-/// How many points a segment of the usual size has. They take 2 KiB, and are about 32 KiB apart.
-const POINTS_PER_SEGMENT: u64 = 128;
+/// How many points a segment of the usual size has. They take 4 KiB, and are about 16 KiB apart.
+const POINTS_PER_SEGMENT: u64 = 256;
 
 /// The known positions of records in one segment.
 #[derive(Debug)]

@@ -70,7 +70,7 @@ pub(crate) use read::read_applied_state;
 pub(crate) use reader::ScanBudget;
 pub use reader::{Change, ChangeQuery, KeyRow, MAX_RESULTS, Reader, RevisionView};
 
-use crate::engine::{Engine, TABLE_CACHE_DIVISOR, TableAccess};
+use crate::engine::{Engine, READ_CACHE_DIVISOR, TableAccess};
 use crate::error::StateError;
 use crate::rows::{APPLIED, AppliedState, History, LANDMARKS, MEMBERSHIP};
 
@@ -218,7 +218,7 @@ impl State {
         let sessions = Sessions::load(&generation)?;
         let ClusterRows { configuration, layout, users } = ClusterRows::read_latest(&generation)?;
         let progress = to_apply_progress(&applied);
-        let cache_bytes = Engine::row_cache_bytes(options.cache_bytes) - options.cache_bytes / TABLE_CACHE_DIVISOR;
+        let cache_bytes = Engine::row_cache_bytes(options.cache_bytes) - options.cache_bytes / READ_CACHE_DIVISOR;
         let renewal_bytes = cache_bytes / renewals::CACHE_DIVISOR;
         Ok(Self {
             dir: dir.to_owned(),

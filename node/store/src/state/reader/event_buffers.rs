@@ -42,11 +42,12 @@ impl<'a> EventBuffers<'a> {
 
     /// Reads and verifies the event at `address`.
     pub(super) fn read_event(&mut self, address: u64) -> Result<EventRows, ReadError> {
+        let min_bytes = self.reader.snapshot.thresholds().event_read_bytes;
         if let Some(event) = self.buffers.iter().rev().find_map(|buffer| buffer.parse_event(address)) {
+            self.cost += min_bytes / 8;
             return Ok(event);
         }
-        let engine = self.reader.generation.engine()?;
-        let (log, min_bytes) = (engine.event_log(), engine.thresholds().event_read_bytes);
+        let log = self.reader.generation.engine()?.event_log();
         let window = self.choose_window(address, min_bytes);
         let read = if let Some(chunk) = log.find_chunk_in_memory(address) {
             self.cost += min_bytes / 4;

@@ -124,10 +124,10 @@ impl<'a> VersionReader<'a> {
     }
 
     /// Returns the row of a key at `revision`, which is empty if it did not exist, provided that the forward search has
-    /// found it. One step back is enough for most keys, so the search only reads more if the walk `has_stepped`.
+    /// found it. One step back is enough for most keys, so the walk's cost only counts once it `has_stepped`.
     fn search_forward(&mut self, key: &[u8], revision: u64, has_stepped: bool) -> Result<Option<Bytes>, ReadError> {
-        let max_cost = if has_stepped { self.events.cost } else { 0 };
-        self.forward.find(key, revision, max_cost, |past| Some(past.row.clone()))
+        let walked = if has_stepped { self.events.cost } else { 0 };
+        self.forward.find(key, revision, walked, |past| Some(past.row.clone()))
     }
 
     /// Visits the changes of a key from `revision` backwards, until `visit` returns `Break`. It gets the revision of

@@ -38,6 +38,9 @@ fn an_old_version_of_a_busy_key_is_found_without_reading_the_later_ones() {
         }
     };
     check(&state, 30);
+    // The search has cached the events that it began with.
+    let from_memory = |n: u64| state.read_if_in_memory(|reader| reader.get(b"counter", Some(3 * n + 2)));
+    assert_eq!([400, 700].map(|n| from_memory(n).flatten().map(|found| found.value)), [Some("400".into()), None]);
     // After a restart, the search begins at the start of a segment.
     state.persist().unwrap();
     drop(state);

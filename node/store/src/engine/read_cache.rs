@@ -1,4 +1,4 @@
-//! Remembers what small reads have found in the tables, so that they can be repeated without a blocking thread.
+//! Remembers what small reads have found in the tables and the event log, so that similar reads need no blocking thread.
 //!
 //! `lsm-tree` cannot tell whether a read will need the disk, so its own cache does not help with that.
 //!
@@ -6,9 +6,10 @@
 //! set of tables 17, row ka           absent
 //! set of tables 17, kb/ up to kb0    kb/1, kb/2, and no more
 //! set of tables 17, kc/ up to kc0    kc/1, and perhaps more
+//! event log, address 8,203           the next few records
 //! ```
 //!
-//! A set of tables never changes, and readers merge its rows with the memtables as usual. So writes invalidate nothing.
+//! Events and sets of tables never change, and readers merge the rows with the memtables as usual. So writes invalidate nothing.
 //! After a flush or a merge, the old entries are no longer found, and are evicted in time.
 
 use std::io::ErrorKind;
@@ -48,12 +49,12 @@ pub(crate) enum TableAccess {
 
 /// The cache of one engine. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct TableCache(Arc<Cache>);
+pub(crate) struct ReadCache(Arc<Cache>);
 
 /// A scan that stores the rows that it has returned when it is dropped.
 struct RecordingScan {
     rows: RawTableRows,
-    cache: TableCache,
+    cache: ReadCache,
     key: Vec<u8>,
     /// `None` after an error, or once the rows are too large.
     entry: Option<Vec<u8>>,
@@ -69,9 +70,19 @@ impl TableAccess {
     }
 }
 
-impl TableCache {
+impl ReadCache {
     pub(super) fn new(bytes: u64) -> Self {
         Self(Arc::new(Cache::new(bytes.max(MIN_CACHE_BYTES), usize::MAX)))
+    }
+
+    /// Returns cached records of the event log that begin at `address`. Their key is shorter than those of the tables.
+    pub(crate) fn get_events(&self, address: u64) -> Option<Bytes> {
+        self.0.get(address.to_le_bytes()).ok()
+    }
+
+    /// Caches whole, verified records that begin at `address`.
+    pub(crate) fn insert_events(&self, address: u64, records: &[u8]) {
+        self.0.set_or_remove(address.to_le_bytes(), Some(Bytes::copy_from_slice(records)));
     }
 
     /// Looks up a row in `tables`.
