@@ -27,8 +27,8 @@ const COST_FACTOR: u64 = 4;
 /// A search begins with small reads, which it caches. Once it has cost this many reads of one event
 /// (32 KiB), it continues with reads of that size.
 const CACHED_READS: u64 = 8;
-/// The search pauses while it holds this many reads' worth of rows (2 MiB) for keys that the scan has not reached.
-const MAX_HELD_READS: u64 = 512;
+/// The search pauses while it holds this many reads' worth of rows (1 MiB) for keys that the scan has not reached.
+const MAX_HELD_READS: u64 = 256;
 /// The memory of an entry of [`ForwardSearch::found`], apart from its key and its row.
 const ENTRY_BYTES: usize = 128;
 
@@ -54,6 +54,7 @@ pub(super) struct ForwardSearch<'a> {
     first_key: Bytes,
     /// All keys from `first_key` on that have an event between `revision` and `address`.
     found: BTreeMap<Bytes, PastKey>,
+    /// The memory of `found`, which is charged to the reader's reservation.
     found_bytes: usize,
     /// The cost of the search so far, in bytes.
     cost: u64,
@@ -126,8 +127,9 @@ impl<'a> ForwardSearch<'a> {
             self.first_key = Bytes::copy_from_slice(key);
         }
         while let Some(entry) = self.found.first_entry().filter(|entry| entry.key() < &self.first_key) {
-            self.found_bytes -= ENTRY_BYTES + entry.key().len() + entry.get().row.len();
-            entry.remove();
+            let bytes = ENTRY_BYTES + entry.key().len() + entry.remove().row.len();
+            self.found_bytes -= bytes;
+            self.reader.held.remove(bytes);
         }
     }
 
@@ -170,7 +172,7 @@ impl<'a> ForwardSearch<'a> {
         let (revision, mut wasted) = (self.revision, 0);
         for event in parse_records_unchecked(&records).filter(|event| event.at.revision > revision) {
             if keys.contains(event.key) {
-                self.record_event(&event);
+                self.record_event(&event)?;
             } else {
                 wasted += event.size() as u64;
             }
@@ -198,14 +200,23 @@ impl<'a> ForwardSearch<'a> {
         Ok(Some(records))
     }
 
-    fn record_event(&mut self, event: &EventRecord<'_>) {
+    fn record_event(&mut self, event: &EventRecord<'_>) -> Result<(), ReadError> {
         let deletion = if event.is_delete { Deletion::parse(event.row) } else { None };
         if let Some(known) = self.found.get_mut(event.key) {
             known.deletion = known.deletion.or(deletion);
         } else {
-            self.found_bytes += ENTRY_BYTES + event.key.len() + event.previous.len();
+            let bytes = ENTRY_BYTES + event.key.len() + event.previous.len();
+            self.reader.held.add(bytes)?;
+            self.found_bytes += bytes;
             let past = PastKey { row: Bytes::copy_from_slice(event.previous), deletion };
             self.found.insert(Bytes::copy_from_slice(event.key), past);
         }
+        Ok(())
+    }
+}
+
+impl Drop for ForwardSearch<'_> {
+    fn drop(&mut self) {
+        self.reader.held.remove(self.found_bytes);
     }
 }

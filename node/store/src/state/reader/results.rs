@@ -13,7 +13,7 @@ pub(super) const RESULT_OVERHEAD: usize = 128;
 /// The reservation grows in steps of this size, and the first step is free.
 const STEP_BYTES: usize = 4 << 10;
 
-/// The size of the results that a reader's caller holds.
+/// The size of the results that a reader's caller holds, and of the rows that its scans have read ahead.
 #[derive(Debug, Default)]
 pub(super) struct HeldResults {
     reservation: Option<Arc<dyn Reservation>>,
@@ -26,6 +26,11 @@ impl HeldResults {
         let before = self.bytes.fetch_add(bytes, Relaxed);
         let needed = (before + bytes).next_multiple_of(STEP_BYTES);
         if needed > before.next_multiple_of(STEP_BYTES).max(STEP_BYTES) { reservation.reserve(needed) } else { Ok(()) }
+    }
+
+    /// Records that `bytes` were freed. The reservation keeps its size, and later results reuse the room.
+    pub(super) fn remove(&self, bytes: usize) {
+        let _: Result<_, _> = self.bytes.try_update(Relaxed, Relaxed, |held| Some(held.saturating_sub(bytes)));
     }
 }
 
@@ -50,7 +55,6 @@ impl KeyRow<'_> {
 impl RevisionView<'_> {
     /// Records that the caller has dropped a result, whose key and value had this many bytes.
     pub fn forget_result(&self, bytes: usize) {
-        let forget = |held: usize| Some(held.saturating_sub(RESULT_OVERHEAD + bytes));
-        let _: Result<_, _> = self.reader.held.bytes.try_update(Relaxed, Relaxed, forget);
+        self.reader.held.remove(RESULT_OVERHEAD + bytes);
     }
 }

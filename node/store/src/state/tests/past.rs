@@ -1,7 +1,17 @@
 //! How much work reads of the past and small reads do. The [random test](super::random) checks their results.
 
 use super::*;
+use crate::disk::reservation::Reservation;
 use crate::model::{Cursor, Lifetime};
+
+#[derive(Debug)]
+struct NoRoom;
+
+impl Reservation for NoRoom {
+    fn reserve(&self, _: usize) -> Result<(), ReadError> {
+        Err(ReadError::NoMemory)
+    }
+}
 
 /// Applies each write as an entry of its own, and returns the revision.
 fn write_all(state: &State, writes: impl IntoIterator<Item = Operation>) -> u64 {
@@ -59,6 +69,13 @@ fn the_keys_of_a_listing_share_one_search() {
     let query = PageQuery { revision: Some(revisions[1]), ..everything() };
     let items = limited_reader(&state, 400).read_page(&query).unwrap().items;
     assert_eq!(Vec::from_iter(items.into_iter().map(|(_, found)| found.value)), ["1"; 100]);
+
+    // The rows that the search reads ahead need memory too, although this page alone would fit.
+    let list = |revision| {
+        let reader = state.reader().unwrap().with_reservation(Some(Arc::new(NoRoom)));
+        reader.read_page(&PageQuery { revision, limit: 10, ..everything() }).map(drop)
+    };
+    assert_eq!([list(None), list(query.revision)], [Ok(()), Err(ReadError::NoMemory)]);
 }
 
 #[test]
