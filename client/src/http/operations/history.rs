@@ -29,6 +29,7 @@ impl Client {
     ///
     /// # Errors
     /// - [`ErrorCode::BadRequest`] unless `limit` is 1 to 1,000.
+    /// - [`Error::Compacted`] if the history no longer reaches back to `before`.
     /// - [`ErrorCode::NotFound`] from a node of release 5.0, which lacks this call.
     /// - The [common errors](Error#common-errors).
     pub async fn prefix_history(

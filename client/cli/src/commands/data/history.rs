@@ -145,8 +145,14 @@ async fn fetch_newest_events(client: &Client, prefix: &Key, limit: usize, previo
     let mut events = Vec::new();
     let mut before = None;
     loop {
-        let page =
-            client.prefix_history(prefix, before.as_deref(), MAX_PAGE.min(limit - events.len()), previous).await?;
+        let page_limit = MAX_PAGE.min(limit - events.len());
+        let page = match client.prefix_history(prefix, before.as_deref(), page_limit, previous).await {
+            Err(Error::Compacted { oldest }) => {
+                output::print_to_stderr(&format!("the changes before revision {oldest} were compacted meanwhile"));
+                return Ok(events);
+            }
+            page => page?,
+        };
         events.extend(page.events);
         before = page.next;
         if before.is_none() || events.len() >= limit {

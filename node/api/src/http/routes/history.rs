@@ -76,7 +76,7 @@ pub(super) async fn get_key_history(
     responses(
         (status = 200, body = PrefixHistory,
             description = "The changes, newest first. Continue until `next` is `null`, even after an empty page."),
-        BadRequest, TooLarge, Overloaded, Unavailable,
+        BadRequest, Gone, TooLarge, Overloaded, Unavailable,
     ),
 ))]
 pub(super) async fn get_prefix_history(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {

@@ -90,7 +90,8 @@ impl Reader {
     }
 
     /// Returns the newest changes that `query` asks for. Unless it has reached the start of the history, also returns
-    /// the `before` of the next page. A page may be empty although more follow.
+    /// the `before` of the next page. A page may be empty although more follow. Fails if the history no longer
+    /// has the position `before`.
     pub fn read_changes(&self, query: &ChangeQuery) -> Result<(Vec<Change>, Option<Cursor>), ReadError> {
         self.budget.check_may_block()?;
         let engine = self.generation.engine()?;
@@ -98,7 +99,7 @@ impl Reader {
         let oldest = history.oldest_watchable_revision();
         let mut addresses = log.find_revision(oldest).map_or(0, |start| start.address)..history.end;
         if let Some(before) = query.before {
-            rows::check_revision_in_range(before.revision, 0, self.revision())?;
+            rows::check_revision_in_range(before.revision, oldest, self.revision())?;
             addresses.end = find_address_after(log, addresses.clone(), before)?;
         }
         // The log may also have the first events of a partially applied write.

@@ -598,7 +598,13 @@ impl<'a> Run<'a> {
         let mut query = ChangeQuery { keys, before: start, limit, with_previous: true };
         let mut found = Vec::new();
         for _ in 0..3 {
-            let (changes, next) = reader.read_changes(&query).unwrap();
+            let page = reader.read_changes(&query);
+            if let Err(ReadError::Rejected(Rejection::Compacted { oldest })) = page {
+                self.adopt_history_start();
+                assert!(oldest <= self.model.floor.max(self.model.complete_from));
+                return assert!(start.is_some_and(|start| start.revision < oldest), "{query:?}");
+            }
+            let (changes, next) = page.unwrap();
             assert!(changes.len() <= limit);
             found.extend(changes);
             query.before = next;
