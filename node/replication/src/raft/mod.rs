@@ -266,6 +266,7 @@ impl Replication {
             reads: reads.clone(),
             state: storage.state().clone(),
             key_renewals: Arc::default(),
+            renewal_window: Arc::default(),
             disk: DiskReads::new(storage.state().clone()),
         };
         let controller = MembershipController::new(calls.clone(), transfer.clone(), reads.clone(), proposer.clone());

@@ -21,12 +21,14 @@ use muster_store::disk::reads::DiskReads;
 use muster_store::model::lessor::{CONTACT_INTERVAL, Lessor, LiveLease};
 use muster_store::model::{ClusterOperation, LeaseId, Outcome, Position};
 use muster_store::state::{ApplyProgress, State};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::key_expiry::{KeyRenewals, PendingRenewal};
 use super::proposer::Proposer;
 use super::read_index::{ReadIndex, send_call_to_leader};
+use super::renewal_window::RenewalWindow;
 use crate::raft::store::log_store::LogStore;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, LeaderRefusal, LeaseCall, LeaseTime, RaftRpcClient, Response};
@@ -52,6 +54,7 @@ pub struct Leases {
     /// Reads the leases of keys with a TTL.
     pub(in crate::raft) disk: Arc<DiskReads<State>>,
     pub(in crate::raft) key_renewals: Arc<KeyRenewals>,
+    pub(in crate::raft) renewal_window: Arc<Mutex<RenewalWindow>>,
 }
 
 impl Leases {
@@ -92,6 +95,10 @@ impl Leases {
         self.log.record_disk_use();
         // A key has no timer. Register its renewal before any wait, so that the key does not expire meanwhile.
         let mut key_renewal = self.register_key_renewal(id).ok().flatten();
+        let window_end = self.renewal_window.lock().add_renewal(Instant::now());
+        if let Some(end) = window_end {
+            sleep_until(end).await;
+        }
         let index = self.reads.get_read_index_as_leader().await?;
         if let Some(ttl) = self.try_renew_before_applied(id, index) {
             return Ok(Some(LeaseTime { ttl, remaining: ttl }));

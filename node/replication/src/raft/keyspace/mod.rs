@@ -9,4 +9,5 @@ pub(super) mod leases;
 mod log_clock;
 pub(super) mod proposer;
 pub(super) mod read_index;
+mod renewal_window;
 mod rounds;
