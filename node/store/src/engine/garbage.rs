@@ -44,7 +44,7 @@ pub(crate) struct Garbage {
     /// The replaced and deleted rows in the tables.
     pub(crate) rows: u64,
     /// The rows that record deletes for the history. They become garbage with the next compactions. Tables from before a
-    /// start or from a snapshot count here in full, so that they are measured once.
+    /// start count here in full, so that they are measured once.
     pub(crate) deletions: u64,
     /// The large values that were written or replaced since the last flush. The collector of values sees only the tables.
     pub(crate) unflushed_values: u64,

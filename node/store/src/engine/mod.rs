@@ -63,6 +63,7 @@ use crate::event_log::{EventLog, EventLogPosition};
 use crate::files::{Access, OpenError};
 use crate::model::Position;
 use crate::options::{StorageOptions, Thresholds};
+use crate::rows::DELETED;
 use crate::threads::{Condvar, JoinHandle, Mutex, sleep};
 use crate::values;
 use crate::values::ValueLog;
@@ -436,7 +437,12 @@ impl Engine {
         let mut steps = shared.throttle.start_throttled_write();
         // This engine has no other writers yet, so there is no reason to pause between steps.
         shared.throttle.skip_pauses.store(true, Relaxed);
+        // Each row has one version, so only the records of deletes can become garbage.
+        let mut deletion_bytes = 0;
         fill(&mut |row, value| {
+            if row.first() == Some(&DELETED) {
+                deletion_bytes += (row.len() + value.len()) as u64;
+            }
             steps.record_write_and_throttle(row.len() + value.len()).map_err(|failed| error(failed.into()))?;
             ingestion.write(row, value).map_err(error)
         })?;
@@ -444,7 +450,7 @@ impl Engine {
         let published = shared.publish_tables(|status| {
             status.view.dead_ranges = DeadRanges::default();
             status.view.flushes += 1;
-            status.garbage.deletions = status.view.tables.bytes;
+            status.garbage.deletions = deletion_bytes;
             shared.wake_background_threads(status);
         });
         published.map_err(error)
