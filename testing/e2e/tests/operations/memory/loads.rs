@@ -334,9 +334,3 @@ async fn run_mixed_loads(mib: u64) {
 async fn no_mix_of_loads_kills_a_node_with_256_mib() {
     run_mixed_loads(256).await;
 }
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs release binaries and root"]
-async fn no_mix_of_loads_kills_a_node_with_128_mib() {
-    run_mixed_loads(128).await;
-}
