@@ -26,10 +26,8 @@ const SHOWN_KEYS: usize = 3;
 /// Group names are truncated to this many bytes after the prefix.
 const MAX_GROUP_NAME: usize = 1_024;
 
-/// One step of a scan of `/kv` reads this many keys, which takes a few milliseconds.
+/// One step of a scan of `/kv` reads this many keys, which takes a few milliseconds and bounds its memory.
 const KEYS_PER_STEP: usize = 4_096;
-/// A step ends early with this many groups, which bounds its memory.
-const GROUPS_PER_STEP: usize = 256;
 
 /// A long scan works for this time and then pauses as long, so that it takes at most half of a core.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
@@ -134,7 +132,7 @@ impl Grouping {
         let mut counted = 0;
         for range in keys.ranges() {
             reader.view_at_revision(None)?.scan(&range, None, |row| {
-                if counted == KEYS_PER_STEP || step.groups.len() == GROUPS_PER_STEP {
+                if counted == KEYS_PER_STEP {
                     step.next = Some(Bytes::copy_from_slice(row.key));
                     return Ok(Break(()));
                 }

@@ -72,10 +72,10 @@ async fn a_count_of_several_steps_has_each_key_once() {
         let puts = (0..100).map(|at| Operation::put(format!("a/{hundred:02}{at:02}"), "v"));
         puts.fold(client.txn(), |txn, put| txn.then(put)).await.unwrap();
     }
-    // The first count has one group of too many keys for a step, and the second has too many groups.
-    for (prefix, keys, groups) in [("", 4_500, 1), ("a/0", 1_000, muster_api::usage::MAX_ROWS.min(1_000))] {
+    // The first count has one group that spans two steps, and the second has a group for each key.
+    for (prefix, groups) in [("", 1), ("a/", muster_api::usage::MAX_ROWS)] {
         let usage = client.admin().usage(KeyspaceKind::Kv, &prefix.into(), 1).await.unwrap();
-        assert_eq!((usage.total.keys, usage.total.bytes, usage.groups.len()), (keys, 7 * keys, groups));
+        assert_eq!((usage.total.keys, usage.total.bytes, usage.groups.len()), (4_500, 7 * 4_500, groups));
     }
 }
 
