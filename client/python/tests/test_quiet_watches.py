@@ -5,12 +5,14 @@ import re
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from typing import Any
 
 import pytest
 from harness import TIMEOUT, Proxy, Server, Servers, find_leader, http_get, run_muster, wait_until
 
 from muster_client import Client, Watch
-from muster_client._engine.heartbeat import MAX_INDEPENDENT
+from muster_client._engine.connection import Connection
+from muster_client._engine.heartbeat import MAX_INDEPENDENT, Heartbeats
 
 WATCHES = 8
 FOLLOWERS = WATCHES - MAX_INDEPENDENT
@@ -48,6 +50,22 @@ def test_one_stream_reports_for_all_and_ends_with_them(client: Client, proxy: Pr
         for watch in watches:
             watch.close()
         wait_until(lambda: proxy.open_connections == 0)
+
+
+def test_a_heartbeat_that_connects_as_its_last_follower_leaves_is_closed(
+    node: Server, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def connect_and_leave(heartbeats: Heartbeats, node: Any, cursor: Any) -> Connection:
+        opened.append(await connect(heartbeats, node, cursor))
+        for follower in list(heartbeats._running[node].followers):
+            heartbeats.remove(follower)
+        return opened[-1]
+
+    opened: list[Connection] = []
+    connect = Heartbeats._connect
+    monkeypatch.setattr(Heartbeats, "_connect", connect_and_leave)
+    with watching(key, node.address):
+        wait_until(lambda: opened and opened[0].failure)
 
 
 def test_broken_connections_are_replaced(client: Client, proxy: Proxy, key: str) -> None:

@@ -26,13 +26,15 @@ from .._core.watch import IDLE_TIMEOUT, PROGRESS_INTERVAL, RELAXED_PROGRESS_INTE
 from ..errors import MusterError
 from . import descriptors
 from .connection import Connection
-from .tasks import TimeLimitError, abandon, now, race, spawn
+from .tasks import TimeLimitError, abandon, now, spawn
 from .transport import Transport
 
 MAX_INDEPENDENT = 2
 """How many watches check their nodes by themselves. For so few, a heartbeat would cost more than it saves."""
 MAX_CONNECTS = 20
 """How many connections a heartbeat tries, because a load balancer may lead them to other nodes."""
+CONNECT_TIMEOUT = 2.0
+"""How long all of those connections may take together."""
 RECONNECT_PAUSE = 0.05
 
 _Node = tuple[str, str, str | None]
@@ -106,7 +108,7 @@ class Heartbeats:
                 await asyncio.sleep(RECONNECT_PAUSE)
             for follower in followers:
                 follower.connection.interrupt(OSError(fault))
-        except (MusterError, TimeLimitError):
+        except MusterError:
             # There is no heartbeat, or the cluster was replaced. The followers find out for themselves.
             pass
         finally:
@@ -119,7 +121,7 @@ class Heartbeats:
         """Reads one connection's reports. Returns the node's fault, or `None` if only that connection has failed."""
         followers = heartbeat.followers
         cursor = next(iter(followers)).cursor.new_heartbeat()
-        connection = await race(self._connect(node, cursor), timeout=2 * PROGRESS_INTERVAL)
+        connection = await self._connect(node, cursor)
         with contextlib.closing(connection):
             while True:
                 try:
@@ -144,8 +146,11 @@ class Heartbeats:
     async def _connect(self, node: _Node, cursor: WatchCursor) -> Connection:
         endpoint, address, _ = node
         request = cursor.connect_request(in_background=True)
-        attempt = Attempt(endpoint, request, IDLE_TIMEOUT, IDLE_TIMEOUT, IDLE_TIMEOUT, IDLE_TIMEOUT)
+        # `race` would lose a connection that opens just as the last follower leaves, and nothing would close it.
+        deadline = now() + CONNECT_TIMEOUT
         for _ in range(MAX_CONNECTS):
+            left = deadline - now()
+            attempt = Attempt(endpoint, request, left, left, left, left)
             response, connection = await self._transport.send_to_address(attempt, address)
             if connection and _find_node(connection) == node:
                 response.decode(request)
