@@ -16,7 +16,7 @@ from types import FrameType
 from typing import Any
 
 import pytest
-from harness import TIMEOUT, Proxy, Server, blocked_io_thread, python_process, wait_until
+from harness import TIMEOUT, Proxy, Server, blocked_io_thread, python_process, run_program, wait_until
 
 from muster_client import AsyncClient, Client, ClosedError, ConditionFailedError, Operation, UnavailableError
 
@@ -182,6 +182,25 @@ except KeyboardInterrupt:
         wait_until(lambda: proxy.dropped)
         process.send_signal(signal.SIGINT)
         assert process.communicate() == ("None\n", "")
+
+
+def test_an_update_that_continues_in_a_forked_child_leaves_the_connection_alone(proxy: Proxy, key: str) -> None:
+    program = f"""
+import os
+from muster_client import Client, ClosedError
+
+def fork(_):
+    if os.fork():
+        os.wait()
+    return "a"
+
+try:
+    Client(discovery=False).update({key!r}, fork)
+except ClosedError:
+    print("refused")
+    os._exit(0)
+"""
+    assert run_program(proxy, program) == "refused\n"
 
 
 def run_with_signal_handler(line: int, handler: Callable[[], object], work: Callable[[], object]) -> bool:

@@ -137,13 +137,13 @@ async def run_async(steps: Steps[T]) -> T:
 
 def call(engine: Engine, request: Request[T]) -> Steps[T]:
     """Sends a request, and returns its result."""
-    direct = DirectCall(engine)
+    direct = DirectCall(engine, request)
     try:
-        if direct.prepare(request):
+        if direct.prepare():
             yield direct
             if response := direct.finish():
                 return response.decode(request)
-            job = Job(engine, direct.resume(request), direct.deadline - now())
+            job = Job(engine, direct.resume(), direct.deadline - now())
         else:
             job = Job(engine, engine.call(request), request.timeout or engine.cluster.settings.timeout)
         yield job

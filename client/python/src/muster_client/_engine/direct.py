@@ -35,19 +35,21 @@ class DirectCall:
         deadline: When the call ends at the latest.
     """
 
-    __slots__ = ("__weakref__", "_attempt", "_call", "_connection", "_engine", "deadline")
+    __slots__ = ("__weakref__", "_attempt", "_call", "_connection", "_engine", "_request", "deadline")
 
     _attempt: Attempt
     deadline: float
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, request: Request[Any]) -> None:
         self._engine = engine
+        self._request = request
         self._call: Call | None = None
         self._connection: Connection | None = None
 
-    def prepare(self, request: Request[Any]) -> bool:
+    def prepare(self) -> bool:
         """Prepares the first attempt, and returns false if that needs the I/O thread."""
-        engine = self._engine
+        engine, request = self._engine, self._request
+        self._check_not_forked()
         if not engine.admit_direct_call(self):
             return False
         started = now()
@@ -124,12 +126,12 @@ class DirectCall:
             engine.thread.call_soon(partial(engine.discovery.refresh_members_when_due, response.endpoint))
         return response if call.handle_response(self._attempt, response, ended) else None
 
-    async def resume(self, request: Request[Any]) -> Any:
+    async def resume(self) -> Any:
         """Continues the call on the I/O thread, and returns its result."""
         assert self._call
         in_flight = self._attempt if self._connection else None
         response = await self._engine.resume(self._call, in_flight, self._take_connection)
-        return response.decode(request)
+        return response.decode(self._request)
 
     def close(self) -> None:
         """Ends the call, and abandons a request that is still in flight. It may be repeated."""
@@ -157,9 +159,9 @@ class DirectCall:
             connection.receive()
 
     def _check_not_forked(self) -> None:
-        """Keeps a greenlet or a task that continues in a forked child away from the parent's connection."""
+        """Keeps a greenlet or a task that continues in a forked child away from the parent's connections."""
         if self._engine.thread.is_inherited:
-            writes = self._attempt.request.writes
+            writes = self._request.writes
             raise ClosedError("the call belongs to the parent of this forked process", maybe_applied=writes)
 
     def _time_to_wait(self, connection: Connection) -> float:
