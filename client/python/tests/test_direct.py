@@ -19,6 +19,7 @@ import pytest
 from harness import TIMEOUT, Proxy, Server, blocked_io_thread, python_process, run_program, wait_until
 
 from muster_client import AsyncClient, Client, ClosedError, ConditionFailedError, Operation, UnavailableError
+from muster_client._engine.thread import current_thread
 
 either_client = pytest.mark.parametrize("kind", [Client, AsyncClient])
 
@@ -282,6 +283,25 @@ def test_threads_share_connections_and_the_session(proxy: Proxy, key: str) -> No
     finally:
         sys.setswitchinterval(interval)
     assert len(set(find_write_ids(proxy))) == 80
+
+
+def test_a_busy_caller_does_not_keep_waking_the_io_thread(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    with connected(Client, proxy.address) as client, monkeypatch.context() as patch:
+        pool, thread = client._engine.transport.pool, current_thread()
+        call_soon = thread.call_soon
+        scheduled: list[Callable[[], object]] = []
+        patch.setattr(thread, "call_soon", scheduled.append)
+
+        def run_while_connection_is_in_use(*callbacks: Callable[[], object]) -> None:
+            connection, is_done = pool._idle.pop(), threading.Event()
+            for callback in (*callbacks, is_done.set):
+                call_soon(callback)
+            assert is_done.wait(TIMEOUT)
+            pool.put(connection)
+
+        run_while_connection_is_in_use(pool._trim_on_timer)
+        run_while_connection_is_in_use(*scheduled)
+        assert scheduled == [pool.trim]
 
 
 def test_many_tasks_do_not_get_a_connection_each(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:

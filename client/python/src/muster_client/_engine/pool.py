@@ -57,11 +57,12 @@ class Pool:
                 self._thread.call_soon(self.trim)
 
     def trim(self) -> None:
-        """Closes the connections that are too old or too many, and does so again later while any are left."""
+        """Closes the connections that are too old or too many, and does so again later."""
         self.capacity = min(MAX_IDLE_CONNECTIONS, int(descriptors.IDLE_SHARE * descriptors.limit()) + 1)
         expired = now() - KEEP_ALIVE
         self.close_if(lambda idle: len(self._idle) > self.capacity or idle.idle_since < expired)
-        if self._idle and self._next_trim is None:
+        # The pool of a busy caller is empty most of the time. Without a timer, each `put` would wake the I/O thread.
+        if self._next_trim is None:
             self._next_trim = asyncio.get_running_loop().call_later(KEEP_ALIVE, self._trim_on_timer)
 
     def close_if(self, condition: Callable[[Connection], bool]) -> None:
@@ -72,7 +73,8 @@ class Pool:
 
     def _trim_on_timer(self) -> None:
         self._next_trim = None
-        self.trim()
+        if self._idle:
+            self.trim()
 
     def _claim(self, connection: Connection) -> bool:
         try:
