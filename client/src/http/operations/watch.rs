@@ -283,7 +283,7 @@ impl ReconnectingWatch {
             let request = Request { may_wait_on_node: true, streams_response: true, ..request };
             let error = match self.client.send_with_retries(&request, Destination::Any, None).await {
                 Ok(mut response) => match response.body_stream.take() {
-                    Some(body) if response.is_from_node() => {
+                    Some(body) => {
                         self.has_connected = true;
                         self.client.check_cluster_not_replaced(&mut self.cluster)?;
                         let endpoint = response.endpoint;
@@ -297,7 +297,7 @@ impl ReconnectingWatch {
                             reported_no_leader: false,
                         });
                     }
-                    _ => response.into_error(false, ServerKind::Node),
+                    None => response.into_error(false, ServerKind::Node),
                 },
                 Err(error) => error,
             };

@@ -207,9 +207,9 @@ class Call:
             attempt.head_timeout = time_left
         self._in_flight.append(attempt)
         if self._may_be_hedged and len(self._in_flight) < MAX_IN_FLIGHT:
-            self.next_attempt_at = now + settings.hedge_after
-            if attempt is self._open_ended:
-                self.next_attempt_at = min(self.next_attempt_at, self._overdue_at())
+            # The open-ended attempt may become overdue before `hedge_after`.
+            delay = self.activity.hedge_delay if attempt is self._open_ended else settings.hedge_after
+            self.next_attempt_at = now + delay
         return attempt
 
     def handle_stall(self, now: float) -> None:

@@ -52,7 +52,7 @@ class Cluster:
     Attributes:
         id: The cluster that the client is pinned to.
         named_id: The last cluster that a registry or a node has confirmed to have the configured name.
-        may_be_rolled_back: Whether a node has failed to reach that revision, and no check of the cluster has begun.
+        may_be_rolled_back: Whether a node has failed to reach `revision`, and no check of the cluster has begun.
         has_responded: Whether any node has ever responded. If none has, the addresses are probably wrong.
     """
 

@@ -4,9 +4,10 @@ import contextlib
 import json
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from enum import Enum, auto
 from http.client import responses
+from operator import attrgetter
 from typing import Any, Generic, TypeVar
 from urllib.parse import quote, unquote
 
@@ -77,7 +78,7 @@ class Kind(Enum):
 
 
 # The objects that every call creates are not frozen, because that triples their cost.
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True)
 class Request(Generic[T_co]):
     """A request without the address of a node, and the function that decodes its response.
 
@@ -121,22 +122,7 @@ class Request(Generic[T_co]):
 
     def copy(self) -> "Request[T_co]":
         """Returns a copy to adjust for one attempt, in a fraction of the time of `dataclasses.replace`."""
-        return Request(
-            path=self.path,
-            decode=self.decode,
-            method=self.method,
-            query=self.query,
-            headers=self.headers,
-            body=self.body,
-            kind=self.kind,
-            to_leader=self.to_leader,
-            reads_own_writes=self.reads_own_writes,
-            streams=self.streams,
-            in_background=self.in_background,
-            cluster_id=self.cluster_id,
-            timeout=self.timeout,
-            first_sent_at=self.first_sent_at,
-        )
+        return Request(*_get_fields(self))
 
     def target(self, now: float) -> str:
         """Returns the path and the query, escaped, for a request that is sent now."""
@@ -148,6 +134,9 @@ class Request(Generic[T_co]):
         if self.first_sent_at is not None:
             query.append(f"sent_before={format_duration(now - self.first_sent_at + 0.001)}")
         return f"{self.path}?{'&'.join(query)}" if query else self.path
+
+
+_get_fields = attrgetter(*[it.name for it in fields(Request)])
 
 
 @dataclass(slots=True)
