@@ -157,18 +157,24 @@ async fn transactions_that_read_20_mb_are_served_or_refused() {
     writing["then"].as_array_mut().unwrap().push(json!({"increment": {"key": "count"}}));
     let mut applied = 0;
     for clients in [1, 8, 8, 16, 64] {
+        // The node may still hold the last response of the previous burst, and then refuses a whole burst.
         for txn in [&reading, &writing] {
-            let responses = join_all((0..clients).map(|_| http.post(&url, txn).within(LOAD_TIMEOUT).send())).await;
-            let statuses = Vec::from_iter(responses.into_iter().map(|response| response.unwrap().status));
-            assert!(
-                statuses.contains(&200) && statuses.iter().all(|status| [200, 429].contains(status)),
-                "{statuses:?}"
-            );
-            applied += statuses.iter().filter(|status| **status == 200 && txn == &writing).count();
+            eventually("a burst has a success", LOAD_TIMEOUT, async || {
+                let responses = join_all((0..clients).map(|_| http.post(&url, txn).within(LOAD_TIMEOUT).send())).await;
+                let statuses = Vec::from_iter(responses.into_iter().map(|response| response.unwrap().status));
+                assert!(statuses.iter().all(|status| [200, 429].contains(status)), "{statuses:?}");
+                applied += statuses.iter().filter(|status| **status == 200 && txn == &writing).count();
+                statuses.contains(&200).then_some(())
+            })
+            .await;
         }
-        let calls = join_all((0..clients).map(|_| client.call_unary::<TxnResponse>(Method::Txn, &ranges))).await;
-        let errors = Vec::from_iter(calls.into_iter().filter_map(Result::err));
-        assert!(errors.len() < clients && errors.iter().all(|error| *error == Status::OVERLOADED), "{errors:?}");
+        eventually("a burst of etcd's calls has a success", LOAD_TIMEOUT, async || {
+            let calls = join_all((0..clients).map(|_| client.call_unary::<TxnResponse>(Method::Txn, &ranges))).await;
+            let errors = Vec::from_iter(calls.into_iter().filter_map(Result::err));
+            assert!(errors.iter().all(|error| *error == Status::OVERLOADED), "{errors:?}");
+            (errors.len() < clients).then_some(())
+        })
+        .await;
     }
     let count = http.get(small.cluster.nodes[0].url("/kv/count")).ok().await.text();
     assert_eq!(count, applied.to_string(), "a refused transaction wrote nothing");
