@@ -186,7 +186,8 @@ class TxnResult:
         found = [at for at, it in ran if it is operation] or [at for at, it in ran if it == operation]
         if len(found) != 1:
             branch = "then" if self.succeeded else "otherwise"
-            raise KeyError(f"the transaction ran `{branch}`, which has this operation {len(found)} times")
+            problem = f"the transaction ran `{branch}`, which has this operation {len(found)} times"
+            raise KeyError(f"{problem}; `results` has all results by position")
         return cast(_T, self.results[found[0]])
 
     # Without this, Python would iterate by calling `__getitem__` with 0, 1 and so on.

@@ -440,7 +440,8 @@ class Call:
         if isinstance(error, ConditionFailedError | CompactedError) or error.code == "invalid_value":
             return error
         if self.maybe_applied and not error.maybe_applied:
-            error.args = (f"the write may have been applied, because an attempt has an unknown outcome: {error}",)
+            # The node's message may say that nothing was written, which is true only of that attempt.
+            error.args = (f'one attempt may have applied the write, although another attempt failed with "{error}"',)
             error.maybe_applied = True
         return error
 

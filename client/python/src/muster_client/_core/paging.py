@@ -54,7 +54,7 @@ def list_prefix(
         start_after: Starts after this key.
         keys_only: Leaves the values empty.
         with_ttl: As for `get`. An entry's `ttl` is 0 if it has ended since the listing's revision, which also happens
-            when the key is overwritten.
+            when a put replaces the key's own TTL.
         revision: Lists the keys as they were at this revision.
         consistency: As for `get`.
         max_staleness: As for `get`.
