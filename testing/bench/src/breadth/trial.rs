@@ -130,12 +130,18 @@ impl Trial {
         self.wait_until_idle().await;
         barrier.wait().await;
         let began = Instant::now();
-        let mut done = 0;
-        while done == 0 || began.elapsed() < *duration / 8 {
-            repeat(done..done + self.clients).await;
-            done += self.clients;
+        repeat(0..self.clients).await;
+        let mut done = self.clients;
+        let mut fitting = 0;
+        if began.elapsed() < *duration {
+            // The first operations have opened connections, so they say little about the rate.
+            let began = Instant::now();
+            while began.elapsed() < *duration / 8 {
+                repeat(done..done + self.clients).await;
+                done += self.clients;
+            }
+            fitting = ((done - self.clients) as f64 * duration.div_duration_f64(began.elapsed()) / 2.0) as u64;
         }
-        let fitting = (done as f64 * duration.div_duration_f64(began.elapsed()) / 2.0) as u64;
         operations.update(|other| other.min(fitting.max(self.clients)));
         self.wait_until_idle().await;
         barrier.wait().await;
