@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::process::Stdio;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
@@ -140,7 +141,8 @@ impl Client {
             Interface::Cli => Self::Cli,
             Interface::Rust => {
                 let builder = muster_client::Client::builder().endpoint(t.url()).credentials(t.credentials.clone());
-                Self::Rust(builder.build().unwrap())
+                // On a busy machine, the first burst of TLS handshakes can outlast the default timeout.
+                Self::Rust(builder.connect_timeout(Duration::from_secs(10)).build().unwrap())
             }
             Interface::Python => {
                 let script = include_str!("python_client.py").to_owned();
