@@ -1,3 +1,5 @@
+# The validation commands expand their own variables.
+# shellcheck disable=SC2016
 for key in same deep/er/same changed edited opened deleted; do muster put "app/$key" 1; done
 muster render app/ conf
 # These links keep the file system from reusing the inodes.

@@ -365,7 +365,8 @@ async fn a_new_node_that_declines_its_first_snapshot_gets_the_log() {
         cluster.http.get(cluster.nodes[new].url("/kv/key")).send().await.ok().filter(|response| response.is_ok())
     })
     .await;
-    assert!(!cluster.nodes[new].process.has_logged("receiving a snapshot"), "the leader has repeated its offer");
+    let offers = cluster.nodes[new].process.run_log().matches("receiving a snapshot").count();
+    assert!(offers <= 1, "the leader has repeated its offer");
 }
 
 fn millis(time: Duration) -> String {
