@@ -4,11 +4,13 @@ import json
 from dataclasses import FrozenInstanceError, fields
 from pathlib import Path
 from random import Random
+from typing import Any
+from urllib.parse import quote
 
 import pytest
 
 from muster_client import DataLossError, Entry, ProtocolError, Snapshot, UnavailableError
-from muster_client._core import kv
+from muster_client._core import arguments, kv
 from muster_client._core.cache import CacheState
 from muster_client._core.call import Attempt, Call
 from muster_client._core.cluster import Cluster, Sighting
@@ -32,7 +34,7 @@ def start_attempt(call: Call, now: float) -> Attempt:
 
 def refusal(attempt: Attempt, status: int, code: str, outcome: str = "not_applied") -> Response:
     body = json.dumps({"error": {"code": code, "message": code, "outcome": outcome}}).encode()
-    return Response(attempt.endpoint, status, {"muster-node": "id"}, body)
+    return Response(attempt.endpoint, status, {b"muster-node": b"id"}, body)
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
@@ -121,7 +123,8 @@ def test_the_client_follows_the_shared_table(line: str) -> None:
         else:
             named = {"muster-cluster": claim[-1], "muster-successor": name} if source == "fenced" else {}
             headers = {"muster-cluster": name, "muster-replaces": ",".join(claim[1:])} | named
-            sighting = Sighting.from_response(Response("a", 421, headers, b""))
+            encoded = {header.encode(): value.encode() for header, value in headers.items()}
+            sighting = Sighting.from_response(Response("a", 421, encoded, b""))
             assert sighting
             cluster.follow(sighting)
     assert cluster.id == expected.strip()
@@ -139,7 +142,7 @@ def test_a_slow_request_is_retried_but_not_abandoned(writes: bool) -> None:
     retry = start_attempt(call, 2)
     assert retry.endpoint != first.endpoint
     assert (first.head_timeout, retry.head_timeout) == (60, 2)
-    assert call.handle_response(first, Response(first.endpoint, 200, {"muster-node": "id"}, b""), 3)
+    assert call.handle_response(first, Response(first.endpoint, 200, {b"muster-node": b"id"}, b""), 3)
 
 
 @pytest.mark.parametrize("cause", [Cause.SLOW, Cause.CONNECT_TIMEOUT])
@@ -168,3 +171,28 @@ def test_a_temporary_error_of_a_proxy_is_told_from_a_final_one(status: int, may_
     with pytest.raises(ProtocolError) as failure:
         call.handle_response(attempt, Response(attempt.endpoint, status, {}, b"<html>"), 9.9)
     assert isinstance(failure.value, TemporaryProxyError) == may_pass
+
+
+def test_a_copy_of_a_request_has_every_field() -> None:
+    values: dict[str, Any] = {field.name: object() for field in fields(Request)}
+    assert Request(**values).copy() == Request(**values)
+
+
+def test_every_ascii_character_of_a_key_is_escaped_as_usual() -> None:
+    for character in map(chr, range(128)):
+        for key in (f"{character}ab", f"a{character}b", f"ab{character}"):
+            assert arguments.quote_key(key) == quote(key, safe="")
+
+
+@pytest.mark.parametrize(
+    ("etag", "revision"), [(b'"12"', 12), (b'W/"12-gzip"', 12), (b"123", None), (b'""', None), (b'"-1"', None)]
+)
+def test_only_a_quoted_number_is_a_revision(etag: bytes, revision: int | None) -> None:
+    assert Response("a", 200, {b"etag": etag}, b"").etag == revision
+
+
+def test_only_white_space_may_surround_a_json_body() -> None:
+    request, body = kv.put("k", "v"), b'{"revision": 2, "created": true}'
+    assert Response("a", 200, {}, b" " + body + b"\r\n").decode(request).revision == 2
+    with pytest.raises(ProtocolError, match="Extra data"):
+        Response("a", 200, {}, body + b"<html>").decode(request)

@@ -20,7 +20,7 @@ from ._engine.lock import LockKeeper, open_lock
 from ._engine.registration import Registrar, open_registration
 from ._engine.resource import Resource
 from ._engine.watch import WatchBuffer
-from ._steps import Steps, call, call_in_loop, run_async
+from ._steps import Steps, call_in_loop, run_async, run_call_async
 from .types import Duration, Event, Holder, Key, PutResult, Value
 
 if TYPE_CHECKING:
@@ -228,7 +228,8 @@ class AsyncElection:
 def _calling(build: Callable[P, Request[T]]) -> Callable[Concatenate[EngineUser, P], Coroutine[Any, Any, T]]:
     @document_as(build)
     async def method(self: EngineUser, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await run_async(call(self._engine, build(*args, **kwargs)))
+        request = build(*args, **kwargs)
+        return await run_call_async(self._engine, request)
 
     return method
 

@@ -21,7 +21,7 @@ from ._engine.lock import LockKeeper, open_lock
 from ._engine.registration import Registrar, open_registration
 from ._engine.resource import Resource
 from ._engine.watch import WatchBuffer
-from ._steps import Steps, call, run
+from ._steps import Steps, run, run_call
 from .types import Duration, Event, Holder, Key, PutResult, Value
 
 if TYPE_CHECKING:
@@ -194,7 +194,8 @@ class Election:
 def _calling(build: Callable[P, Request[T]]) -> Callable[Concatenate[EngineUser, P], T]:
     @document_as(build)
     def method(self: EngineUser, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return run(call(self._engine, build(*args, **kwargs)))
+        request = build(*args, **kwargs)
+        return run_call(self._engine, request)
 
     return method
 

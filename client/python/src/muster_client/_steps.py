@@ -138,18 +138,52 @@ async def run_async(steps: Steps[T]) -> T:
 def call(engine: Engine, request: Request[T]) -> Steps[T]:
     """Sends a request, and returns its result."""
     direct = DirectCall(engine, request)
+    # The process may have forked since an earlier step of the operation.
+    direct.check_not_forked()
     try:
         if direct.prepare():
             yield direct
             if response := direct.finish():
                 return response.decode(request)
-            job = Job(engine, direct.resume(), direct.deadline - now())
-        else:
-            job = Job(engine, engine.call(request), request.timeout or engine.cluster.settings.timeout)
-        yield job
-        return cast(T, job.result(writes=request.writes))
+        return (yield from _hand_over(engine, request, direct))
     finally:
         direct.close()
+
+
+def run_call(engine: Engine, request: Request[T]) -> T:
+    """Like `run(call(...))` for an engine of this process, without the cost of a generator."""
+    direct = DirectCall(engine, request)
+    try:
+        if direct.prepare():
+            direct.wait()
+            if response := direct.finish():
+                return response.decode(request)
+        return run(_hand_over(engine, request, direct))
+    finally:
+        direct.close()
+
+
+async def run_call_async(engine: Engine, request: Request[T]) -> T:
+    """Like `run_call`, but in a task."""
+    direct = DirectCall(engine, request)
+    try:
+        if direct.prepare():
+            await direct.wait_async()
+            if response := direct.finish():
+                return response.decode(request)
+        return await run_async(_hand_over(engine, request, direct))
+    finally:
+        direct.close()
+
+
+def _hand_over(engine: Engine, request: Request[T], direct: DirectCall) -> Steps[T]:
+    """Lets the I/O thread continue a call, or make all of it if the caller could not begin."""
+    if direct.deadline is None:
+        job = Job(engine, engine.call(request), request.timeout or engine.cluster.settings.timeout)
+    else:
+        job = Job(engine, direct.resume(), direct.deadline - now())
+    yield job
+    return cast(T, job.result(writes=request.writes))
 
 
 def start(resource: Resource) -> Steps[None]:

@@ -3,6 +3,7 @@
 import json
 import math
 import re
+import string
 import sys
 from datetime import timedelta
 from fractions import Fraction
@@ -18,8 +19,8 @@ MAX_STORED_KEY = 16 << 10
 MIN_TTL = 1.0
 MAX_TTL = 10 * 365 * 24 * 3600.0
 
-_PLAIN_KEY = re.compile(rf"(?!\.\.?\Z)[\w./~-]{{1,{MAX_KEY}}}", re.ASCII)
-"""A valid key in which only slashes need escaping, as most are."""
+_PLAIN = f"{string.ascii_letters}{string.digits}_./~-".encode()
+"""The characters of most keys. Of these, only a slash needs escaping."""
 _MILLISECONDS = {
     "ms": 1,
     **dict.fromkeys(("s", "sec", "second", "seconds"), 1000),
@@ -61,7 +62,8 @@ def encode_key(key: Key) -> bytes:
 
 def quote_key(key: Key) -> str:
     """Returns a key as one segment of a URL path. Slashes are escaped too, so that proxies do not normalize them."""
-    if type(key) is str and _PLAIN_KEY.fullmatch(key):
+    # The minimum length leaves `.` and `..` to the checks below.
+    if type(key) is str and key.isascii() and 2 < len(key) <= MAX_KEY and not key.encode().strip(_PLAIN):
         return key.replace("/", "%2F")
     encoded = encode_key(key)
     if len(encoded) > MAX_KEY:

@@ -15,7 +15,7 @@ Invariants:
 
 import logging
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -45,6 +45,8 @@ MAX_TIMEOUT_FACTOR = 5
 """How far the limits of an attempt grow while no node responds."""
 SEARCH_PAUSE = 0.05
 """How often a call without any address checks whether a registry has named one."""
+
+_HEDGED_KINDS = (Kind.READ, Kind.WRITE)
 
 
 @dataclass(slots=True, eq=False)
@@ -133,10 +135,10 @@ class Call:
         # the call retries next to it.
         self._open_ended: Attempt | None = None
         self._open_ended_since = now
-        self.activity = Activity(min(cluster.settings.hedge_after, cluster.settings.attempt_timeout))
-        self._timeouts: defaultdict[str, int] = defaultdict(int)
-        self._rejections: defaultdict[str, int] = defaultdict(int)
-        self._may_be_hedged = request.kind in (Kind.READ, Kind.WRITE)
+        self.activity = Activity(min(cluster.settings.hedge_after, cluster.settings.attempt_timeout), [])
+        self._timeouts: dict[str, int] = {}
+        self._rejections: dict[str, int] = {}
+        self._may_be_hedged = request.kind in _HEDGED_KINDS
         self._was_hedged = False
         self._was_slow = False
         self._failures = 0
@@ -147,10 +149,11 @@ class Call:
         self._silent_nodes: dict[str, str] = {}
         self._write_id: WriteId | None = None
         self._idempotency_key = request.headers.get("idempotency-key")
-        if request.kind is Kind.WRITE and not self._idempotency_key:
-            self._write_id = cluster.session.begin_write(now)
-        if request.kind in (Kind.WRITE, Kind.RING_WRITE) and not self._write_id:
-            self._idempotency_key = self._idempotency_key or cluster.session.new_idempotency_key()
+        if self._writes and not self._idempotency_key:
+            if request.kind is Kind.WRITE:
+                self._write_id = cluster.session.begin_write(now)
+            if not self._write_id and request.kind is not Kind.LONG_POLL:
+                self._idempotency_key = cluster.session.new_idempotency_key()
 
     def __enter__(self) -> "Call":
         return self
@@ -192,7 +195,7 @@ class Call:
         # Each whole MiB of the body gets a second to be replicated.
         extra_time: float = len(self._request.body) >> 20
         # While no node responds, the network may just be slow, and the same limits would fail again.
-        factor = min(1 + self._timeouts[endpoint], MAX_TIMEOUT_FACTOR)
+        factor = min(1 + self._timeouts.get(endpoint, 0), MAX_TIMEOUT_FACTOR) if self._timeouts else 1
         step_timeout = settings.attempt_timeout * factor
         time_left = self.deadline - now
         if self._request.kind is Kind.LONG_POLL:
@@ -217,31 +220,37 @@ class Call:
         if self._may_be_hedged and 0 < len(self._in_flight) < MAX_IN_FLIGHT:
             self.next_attempt_at = now
 
-    def is_routine(self, status: int, headers: Mapping[str, str]) -> bool:
+    def is_routine(self, status: int, headers: Mapping[bytes, bytes]) -> bool:
         """Returns whether a response comes from a healthy node of the client's cluster, so any thread may handle it.
 
         That changes only state that concurrent threads cannot corrupt: the session, the highest revision, and hints
         such as the order of the routes, where a lost update is harmless.
         """
         # Without a leader, a local read looks for a better node.
-        lacks_leader = self._is_local_read and "muster-leader" not in headers
-        is_healthy = "muster-node" in headers and "muster-successor" not in headers and not lacks_leader
-        return status < 421 and is_healthy and headers.get("muster-cluster", "") == self._cluster.id
+        lacks_leader = self._is_local_read and b"muster-leader" not in headers
+        is_healthy = b"muster-node" in headers and b"muster-successor" not in headers and not lacks_leader
+        cluster_id = headers.get(b"muster-cluster", b"").decode("utf-8", "replace")
+        return status < 421 and is_healthy and cluster_id == self._cluster.id
 
     def handle_response(self, attempt: Attempt, response: Response, now: float) -> bool:
         """Returns whether the response is the result of the call. For a read, that includes a node's 404."""
-        writes = self._writes
         self._cluster.follow_response(response)
         if self._cluster.is_foreign(response) or response.status == 421:
             self.handle_failure(attempt, self._foreign_node_error(response), now)
             return False
+        return self.handle_own_response(attempt, response, now)
 
+    def handle_own_response(self, attempt: Attempt, response: Response, now: float) -> bool:
+        """Like `handle_response`, but skips the checks for another cluster, which `is_routine` has already made."""
+        writes, status = self._writes, response.status
         # A late response of a node without a leader must not bring later reads back to that node.
-        lacks_leader = self._is_local_read and "muster-leader" not in response.headers
+        lacks_leader = self._is_local_read and b"muster-leader" not in response.headers
         self._cluster.record_response(response, keeps_reads=not (self._request.to_leader or lacks_leader))
-        if response.is_from_node and (response.is_success or (response.status == 404 and not writes)):
+        if b"muster-node" in response.headers and (200 <= status < 300 or (status == 404 and not writes)):
             # Avoid the nodes that were asked earlier. Those asked later had less time to respond.
-            for slower in self._in_flight[: self._in_flight.index(attempt)]:
+            for slower in self._in_flight:
+                if slower is attempt:
+                    break
                 if slower.endpoint != attempt.endpoint:
                     self._cluster.routes.record_failure(slower.endpoint, now)
             if not self._was_hedged:
@@ -251,12 +260,12 @@ class Call:
         error = response.to_error(writes=writes)
         self._cluster.may_be_rolled_back |= error.code == "too_stale" and self._cluster.revision > 0
         if isinstance(error, ProtocolError) and self._is_final_status(response.status):
-            self._rejections[attempt.endpoint] += 1
+            _increment(self._rejections, attempt.endpoint)
         elif isinstance(error, ProtocolError) and not response.is_success:
             error = TemporaryProxyError(str(error), maybe_applied=error.maybe_applied)
         # `Retry-After` counts whole seconds, which is too long to wait for an election.
-        retry_after = response.header_number("retry-after") if error.code == "overloaded" else None
-        was_applied = writes and error.code == "internal" and "muster-revision" in response.headers
+        retry_after = response.header_number(b"retry-after") if error.code == "overloaded" else None
+        was_applied = writes and error.code == "internal" and b"muster-revision" in response.headers
         self.handle_failure(attempt, error, now, retry_after or 0, is_final=was_applied)
         return False
 
@@ -283,15 +292,16 @@ class Call:
             is_unreachable = not error.was_sent and error.cause is not Cause.SLOW
             self._was_slow |= error.cause is Cause.SLOW
             if error.cause in (Cause.SLOW, Cause.CONNECT_TIMEOUT):
-                self._timeouts[attempt.endpoint] += 1
+                _increment(self._timeouts, attempt.endpoint)
             # Certificates that have worked before may be in the middle of a rotation.
             elif error.cause is Cause.CERTIFICATE and not self._cluster.has_responded:
-                self._rejections[attempt.endpoint] += 1
+                _increment(self._rejections, attempt.endpoint)
         else:
             self._maybe_applied |= error.maybe_applied
             self._last_refusal = error
             self._timeouts.clear()
-            self._rejections[attempt.endpoint] += isinstance(error, WrongNameError)
+            if isinstance(error, WrongNameError):
+                _increment(self._rejections, attempt.endpoint)
             if error.code == "wrong_cluster" and not isinstance(error, WrongNameError):
                 # Only a registry could still name a node of the client's cluster.
                 is_unreachable = not self._cluster.settings.registries
@@ -331,7 +341,7 @@ class Call:
 
     def _is_rejected_everywhere(self) -> bool:
         endpoints = self._cluster.routes.endpoints
-        rejected = [self._rejections[endpoint] >= max(self._count_addresses(endpoint), 1) for endpoint in endpoints]
+        rejected = [self._rejections.get(it, 0) >= max(self._count_addresses(it), 1) for it in endpoints]
         return bool(rejected) and all(rejected)
 
     def _pick_endpoint(self, now: float) -> str | None:
@@ -444,6 +454,11 @@ class Call:
             error.args = (f'one attempt may have applied the write, although another attempt failed with "{error}"',)
             error.maybe_applied = True
         return error
+
+
+def _increment(counts: dict[str, int], endpoint: str) -> None:
+    """Counts in a plain `dict`, because most calls would create a `Counter` and never use it."""
+    counts[endpoint] = counts.get(endpoint, 0) + 1
 
 
 @lru_cache(16)

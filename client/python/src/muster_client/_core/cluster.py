@@ -41,8 +41,8 @@ class Sighting:
     @staticmethod
     def from_response(response: Response) -> "Sighting | None":
         """Returns the cluster that a node speaks for: its own, or its successor if it refuses because it is fenced."""
-        cluster_id = response.headers.get("muster-successor") or response.headers.get("muster-cluster")
-        replaces = response.headers.get("muster-replaces", "").replace(",", " ").split()
+        cluster_id = response.header(b"muster-successor") or response.header(b"muster-cluster")
+        replaces = (response.header(b"muster-replaces") or "").replace(",", " ").split()
         return Sighting(cluster_id, tuple(replaces)) if cluster_id else None
 
 
@@ -96,9 +96,11 @@ class Cluster:
     def observe_revision(self, revision: int | None, source: Response | None = None) -> None:
         """Remembers a revision, so that later reads do not show an older state."""
         revisions = self._revisions
+        if not revision or revision in revisions:
+            return
         known = revisions.copy()
         # Another thread may have followed a takeover since `source` was checked.
-        if revision and revision > max(known) and not (source and self.is_foreign(source)):
+        if revision > max(known) and not (source and self.is_foreign(source)):
             revisions.add(revision)
             revisions -= known
 
@@ -113,7 +115,7 @@ class Cluster:
         def decode(response: Response) -> None:
             # A linearizable read includes every write that was acknowledged before it. But another call may have seen
             # a later write meanwhile, and then the next stale read checks again.
-            latest = response.header_number("muster-revision") if response.is_success else None
+            latest = response.header_number(b"muster-revision") if response.is_success else None
             if latest is not None and latest < seen and (seen, cluster_id) == (self.revision, self.id):
                 logger.info("the cluster was rolled back: it is at revision %d, but this client saw %d", latest, seen)
                 self.revision = latest
@@ -123,25 +125,23 @@ class Cluster:
 
     def record_response(self, response: Response, *, keeps_reads: bool) -> None:
         """Learns the leader and the revision from a response of the client's own cluster."""
-        headers = response.headers
-        self._was_served |= "muster-cluster" in headers
-        self.has_responded |= response.is_from_node
-        self.routes.record_response(
-            response.endpoint, headers.get("muster-node"), headers.get("muster-leader"), keeps_reads=keeps_reads
-        )
-        self.observe_revision(response.header_number("muster-revision"), response)
+        node_id, leader_id = response.header(b"muster-node"), response.header(b"muster-leader")
+        self._was_served |= b"muster-cluster" in response.headers
+        self.has_responded |= node_id is not None
+        self.routes.record_response(response.endpoint, node_id, leader_id, keeps_reads=keeps_reads)
+        self.observe_revision(response.header_number(b"muster-revision"), response)
         if response.status == 412 and response.is_from_node:
             # The ETag of a failed condition reveals a newer write.
             self.observe_revision(response.etag, response)
 
     def is_foreign(self, response: Response) -> bool:
         """Returns whether the response comes from a node of another cluster."""
-        return self.id is not None and response.headers.get("muster-cluster", self.id) != self.id
+        return self.id is not None and response.header(b"muster-cluster") not in (None, self.id)
 
     def describe_foreign_node(self, response: Response) -> str:
         """Explains why the client does not use a fenced node, or a node of another cluster."""
-        node, theirs = response.endpoint, response.headers.get("muster-cluster")
-        if successor := response.headers.get("muster-successor"):
+        node, theirs = response.endpoint, response.header(b"muster-cluster")
+        if successor := response.header(b"muster-successor"):
             return f"{node} is fenced, because cluster {successor} has replaced its cluster {theirs}"
         if theirs == self.id:
             return f"cluster {theirs} has replaced the client's cluster"
@@ -178,7 +178,7 @@ class Cluster:
 
     def follow_response(self, response: Response) -> None:
         """Like `follow`, for the cluster that a node speaks for. It skips the current cluster."""
-        is_news = "muster-successor" in response.headers or response.headers.get("muster-cluster") != self.id
+        is_news = b"muster-successor" in response.headers or response.header(b"muster-cluster") != self.id
         if is_news and (sighting := Sighting.from_response(response)):
             self.follow(sighting)
 
@@ -211,7 +211,8 @@ class Cluster:
         if not in_background and (unreported_id := self._unreported_old_id) not in (None, current_id):
             used_id = unreported_id
             self.mark_replacement_reported()
-        check_same_cluster(used_id, current_id)
+        if used_id:
+            check_same_cluster(used_id, current_id)
 
     def mark_replacement_reported(self) -> None:
         """Records that the application knows about the latest replacement."""
@@ -219,7 +220,8 @@ class Cluster:
 
     def earn_hedge_token(self) -> None:
         """Records a response that needed no hedged request."""
-        self._hedge_tokens = min(self._hedge_tokens + 1, MAX_HEDGE_TOKENS)
+        if (tokens := self._hedge_tokens) < MAX_HEDGE_TOKENS:
+            self._hedge_tokens = tokens + 1
 
     def try_spend_on_hedge(self) -> bool:
         """Takes the tokens for one hedged request, and returns false if there are not enough."""

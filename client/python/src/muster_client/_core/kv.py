@@ -36,7 +36,8 @@ def get(
     """
     name = arguments.normalize_key(key)
 
-    def decode(response: Response) -> Entry | None:
+    # Without the quotes, each call would build the union.
+    def decode(response: Response) -> "Entry | None":
         if response.status == 404:
             return None
         if (etag := response.etag) is None:
@@ -44,11 +45,11 @@ def get(
         return codec.new_entry(
             key=name,
             value=response.body,
-            content_type=codec.normalize_content_type(response.headers.get("content-type")),
-            create_revision=int(response.headers["muster-create-revision"]),
+            content_type=codec.normalize_content_type(response.header(b"content-type")),
+            create_revision=int(response.headers[b"muster-create-revision"]),
             modify_revision=etag,
-            version=response.header_number("muster-key-version") or 0,
-            lease=response.headers.get("muster-lease"),
+            version=response.header_number(b"muster-key-version") or 0,
+            lease=response.header(b"muster-lease"),
             ttl=response.ttl if with_ttl else None,
             staleness=response.staleness,
         )
@@ -204,7 +205,7 @@ def idempotency_headers(key: str | None) -> dict[str, str]:
 
 
 def _condition_headers(if_revision: int | None, if_absent: bool, if_exists: bool) -> dict[str, str]:
-    if sum([if_revision is not None, if_absent, if_exists]) > 1:
+    if (if_revision is not None) + if_absent + if_exists > 1:
         raise InvalidArgumentError("pass at most one of if_revision, if_absent and if_exists")
     if if_revision is not None and arguments.check_integer("if_revision", if_revision) > 0:
         return {"if-match": f'"{if_revision}"'}

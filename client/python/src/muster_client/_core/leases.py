@@ -152,4 +152,4 @@ def check_lock_value(value: Value) -> bytes:
 
 def _decode_grant(response: Response) -> Grant:
     granted = response.json()
-    return Grant(granted["id"], arguments.parse_duration(granted["ttl"]), response.headers.get("muster-cluster"))
+    return Grant(granted["id"], arguments.parse_duration(granted["ttl"]), response.header(b"muster-cluster"))

@@ -4,10 +4,9 @@ import contextlib
 import json
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from http.client import responses
-from operator import attrgetter
 from typing import Any, Generic, TypeVar
 from urllib.parse import quote, unquote
 
@@ -19,7 +18,8 @@ from .codec import MALFORMED, Json
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-_ETAG = re.compile(r'(?:W/)?"([0-9]+)(?:-[a-z]+)?"')
+_ETAG = re.compile(rb'(?:W/)?"([0-9]+)(?:-[a-z]+)?"')
+_JSON = json.JSONDecoder()
 _ERROR_CLASSES: dict[str, type[MusterError]] = {
     "unauthenticated": errors.AuthenticationError,
     "forbidden": errors.PermissionDeniedError,
@@ -122,30 +122,41 @@ class Request(Generic[T_co]):
 
     def copy(self) -> "Request[T_co]":
         """Returns a copy to adjust for one attempt, in a fraction of the time of `dataclasses.replace`."""
-        return Request(*_get_fields(self))
+        return Request(
+            self.path,
+            self.decode,
+            self.method,
+            self.query,
+            self.headers,
+            self.body,
+            self.kind,
+            self.to_leader,
+            self.reads_own_writes,
+            self.streams,
+            self.in_background,
+            self.cluster_id,
+            self.timeout,
+            self.first_sent_at,
+        )
 
     def target(self, now: float) -> str:
         """Returns the path and the query, escaped, for a request that is sent now."""
-        query = [
-            f"{name}={_quote_parameter(value)}"
-            for name, value in self.query.items()
-            if value is not None and value is not False
-        ]
+        query = ""
+        for name, value in self.query.items():
+            if value is not None and value is not False:
+                query += f"&{name}={_quote_parameter(value)}"
         if self.first_sent_at is not None:
-            query.append(f"sent_before={format_duration(now - self.first_sent_at + 0.001)}")
-        return f"{self.path}?{'&'.join(query)}" if query else self.path
-
-
-_get_fields = attrgetter(*[it.name for it in fields(Request)])
+            query += f"&sent_before={format_duration(now - self.first_sent_at + 0.001)}"
+        return f"{self.path}?{query[1:]}" if query else self.path
 
 
 @dataclass(slots=True)
 class Response:
-    """A response, whose header names are in lower case."""
+    """A response, whose header names are in lower case. Most headers are never read, so they are not decoded."""
 
     endpoint: str
     status: int
-    headers: Mapping[str, str]
+    headers: Mapping[bytes, bytes]
     body: bytes
 
     @property
@@ -156,41 +167,55 @@ class Response:
     @property
     def is_from_node(self) -> bool:
         """Whether a node sent the response, as opposed to a proxy or a registry."""
-        return "muster-node" in self.headers
+        return b"muster-node" in self.headers
 
     @property
     def cluster_name(self) -> str | None:
         """The name of the node's cluster, in a response to `/livez`."""
-        return unquote(self.headers.get("muster-cluster-name", "")) or None
+        return unquote(self.header(b"muster-cluster-name") or "") or None
 
     @property
     def etag(self) -> int | None:
         """The revision in the `ETag`, also in the forms that compressing proxies make of it."""
-        match = _ETAG.fullmatch(self.headers.get("etag", ""))
+        text = self.headers.get(b"etag", b"")
+        # A node's own form needs no regular expression, which is slow.
+        if (digits := text[1:-1]).isdigit() and text == b'"' + digits + b'"':
+            return int(digits)
+        match = _ETAG.fullmatch(text)
         return int(match[1]) if match else None
 
     @property
     def staleness(self) -> float | None:
         """The most seconds by which a read may lag behind the leader, if the node knows."""
-        milliseconds = self.header_number("muster-staleness-ms")
+        milliseconds = self.header_number(b"muster-staleness-ms")
         return None if milliseconds is None else milliseconds / 1000
 
     @property
     def ttl(self) -> float | None:
         """The seconds until the key expires, if it does and the request has `with_ttl`."""
-        milliseconds = self.header_number("muster-ttl-ms")
+        milliseconds = self.header_number(b"muster-ttl-ms")
         return None if milliseconds is None else milliseconds / 1000
 
-    def header_number(self, name: str) -> int | None:
+    def header(self, name: bytes) -> str | None:
+        """Returns a header as text, if it is present."""
+        value = self.headers.get(name)
+        return None if value is None else value.decode("utf-8", "replace")
+
+    def header_number(self, name: bytes) -> int | None:
         """Returns a header as a number, if it is one."""
-        text = self.headers.get(name, "")
-        return int(text) if text.isdecimal() else None
+        text = self.headers.get(name, b"")
+        return int(text) if text.isdigit() else None
 
     def json(self) -> Any:
         """Parses the body of a successful response, and raises the error of any other response."""
         if not self.is_success:
             raise self.to_error(writes=False)
-        return json.loads(self.body.decode())
+        # `json.loads` does the same, but takes twice as long for a short body.
+        text = self.body.decode().strip(" \t\r\n")
+        document, end = _JSON.raw_decode(text)
+        if end < len(text):
+            raise json.JSONDecodeError("Extra data", text, end)
+        return document
 
     def decode(self, request: Request[T]) -> T:
         """Returns the result of `request`."""

@@ -73,12 +73,12 @@ def list_prefix(
 
     def decode(response: Response) -> Chunk[Entry]:
         page = codec.page_from_json(response.json())
-        cluster_id = response.headers.get("muster-cluster")
+        cluster_id = response.header(b"muster-cluster")
         next_request = None
         if page.next is not None:
             # Every node has the same keys at the first page's revision. But a new or restored cluster cannot read old
             # revisions until it has begun its history, so its later pages may show a later state.
-            has_history = "muster-oldest-revision" in response.headers
+            has_history = b"muster-oldest-revision" in response.headers
             position: Mapping[str, str | bytes | int | None] = (
                 {"revision": page.revision, "consistency": "local"} if has_history else freshness
             )
@@ -119,11 +119,11 @@ def history(
 
     def decode(response: Response) -> Chunk[Event]:
         page = response.json()
-        cluster_id = response.headers.get("muster-cluster")
+        cluster_id = response.header(b"muster-cluster")
         next_query = {"revision": page["next"], "consistency": "local"}
         return Chunk(
             items=tuple(codec.event_from_json(event) for event in page["events"]),
-            revision=response.header_number("muster-revision") or 0,
+            revision=response.header_number(b"muster-revision") or 0,
             staleness=response.staleness,
             cluster_id=cluster_id,
             next=replace(first, query=next_query, cluster_id=cluster_id) if page["next"] else None,

@@ -113,10 +113,10 @@ def _decode_entry(key: str, response: Response) -> RingEntry:
     return RingEntry(
         key=key,
         value=response.body,
-        content_type=codec.normalize_content_type(response.headers.get("content-type")),
+        content_type=codec.normalize_content_type(response.header(b"content-type")),
         ttl=response.ttl,
-        siblings=response.header_number("muster-siblings") or 1,
-        context=response.headers["muster-context"],
+        siblings=response.header_number(b"muster-siblings") or 1,
+        context=response.headers[b"muster-context"].decode("utf-8", "replace"),
     )
 
 
@@ -139,10 +139,10 @@ def _decode_siblings(key: str, response: Response) -> list[RingEntry | RingTombs
 
 
 def _decode_write(response: Response) -> RingWriteResult:
-    copies, owners = response.headers["muster-copies"].split("/")
+    copies, owners = response.headers[b"muster-copies"].decode("utf-8", "replace").split("/")
     return RingWriteResult(
-        context=response.headers["muster-context"],
-        siblings=response.header_number("muster-siblings") or 1,
+        context=response.headers[b"muster-context"].decode("utf-8", "replace"),
+        siblings=response.header_number(b"muster-siblings") or 1,
         copies=int(copies),
         owners=int(owners),
     )

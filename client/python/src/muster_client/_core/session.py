@@ -28,7 +28,7 @@ class WriteId:
 
     session: str
     number: int
-    settled_below: int
+    settled_below: int = 0
 
     def __str__(self) -> str:
         return f"{self.session}-{self.number}-{self.settled_below}"
@@ -73,11 +73,14 @@ class Session:
         numbering = self._numbering
         # The write is in flight before it has its number. Otherwise another thread could take the next number, and
         # report this write as settled.
-        write = WriteId(numbering.session, number=numbering.floor, settled_below=0)
+        write = WriteId(numbering.session, numbering.floor)
         numbering.in_flight.add(weakref.ref(write, numbering.in_flight.discard))
         write.number = next(numbering.numbers)
         numbering.floor = write.number + 1
-        write.settled_below = min([other.number for ref in numbering.in_flight.copy() if (other := ref())])
+        if len(numbering.in_flight) == 1:
+            write.settled_below = write.number
+        else:
+            write.settled_below = min([other.number for ref in numbering.in_flight.copy() if (other := ref())])
         return write
 
     def settle(self, write: WriteId) -> None:

@@ -114,7 +114,7 @@ class WatchCursor:
     def _handle_connected(self, response: Response) -> None:
         if not response.is_success:
             raise response.to_error(writes=False)
-        self.cluster_id = response.headers.get("muster-cluster")
+        self.cluster_id = response.header(b"muster-cluster")
         self._reset_connection(response.endpoint)
 
     def _reset_connection(self, endpoint: str) -> None:

@@ -13,10 +13,12 @@ Only the I/O thread closes it, and never while a caller owns it, because another
 """
 
 import asyncio
+import operator
 import os
 import ssl
 from collections.abc import Callable
 from enum import Enum
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -86,7 +88,7 @@ class Connection:
         self.is_complete = True
         self.sent_at = 0.0
         self.status = 0
-        self.headers: dict[str, str] = {}
+        self.headers: dict[bytes, bytes] = {}
         self._server_name = server_name
         self._url = urlsplit(endpoint)
         self._fixed_headers = f"host: {self._url.netloc}\r\n{_HEADERS}"
@@ -95,12 +97,13 @@ class Connection:
         self._is_open = False
         self._is_reading = False
         self._is_writing = False
-        # A method would cost a call of Python for each header.
+        # As methods, these callbacks of the parser would each cost a call of Python.
         self._raw_headers: dict[bytes, bytes] = {}
-        self.on_header = self._raw_headers.__setitem__
+        self.on_header = partial(operator.setitem, self._raw_headers)
+        self._body = bytearray()
+        self.on_body = self._body.extend
         self._parser = httptools.HttpResponseParser(self)
         self._changed = Signal()
-        self._body = bytearray()
         self._unread = 0
         self._max_unread = MAX_RESPONSE
         self._is_reusable = False
@@ -140,18 +143,22 @@ class Connection:
         self.status = 0
         self.is_complete = False
         target, body = request.target(now()), request.body
-        lines = [f"muster-path: {target}", *map(": ".join, request.headers.items())]
+        lines = f"muster-path: {target}\r\n"
+        to_check = f"{target}{authorization}{request.cluster_id}"
+        for name, value in request.headers.items():
+            lines += f"{name}: {value}\r\n"
+            to_check += name + value
         if authorization:
-            lines.append(f"authorization: {authorization}")
+            lines += f"authorization: {authorization}\r\n"
         if request.cluster_id:
-            lines.append(f"muster-cluster: {request.cluster_id}")
+            lines += f"muster-cluster: {request.cluster_id}\r\n"
         if request.method != "GET":
-            lines.append(f"content-length: {len(body)}")
+            lines += f"content-length: {len(body)}\r\n"
         # Ids of clusters and leases come from the network, and a line break in them could forge a request.
-        if not "".join(lines).isprintable():
+        if not to_check.isprintable():
             self.failure = OSError("the head of the request contains a control character")
             return
-        head = "\r\n".join([f"{request.method} {target} HTTP/1.1", self._fixed_headers, *lines, "\r\n"])
+        head = f"{request.method} {target} HTTP/1.1\r\n{self._fixed_headers}\r\n{lines}\r\n"
         self._first_piece = head.encode() + body[:PIECE]
         self._is_only_piece = len(body) <= PIECE
 
@@ -173,7 +180,7 @@ class Connection:
             return
         if not is_open and not self.failure:
             # httptools cannot be told about the end of the input, which ends a body that has no declared length.
-            has_length = "content-length" in self.headers or "transfer-encoding" in self.headers
+            has_length = b"content-length" in self.headers or b"transfer-encoding" in self.headers
             self.is_complete |= bool(self.status) and not has_length
             self.failure = OSError("the connection was closed")
 
@@ -350,21 +357,19 @@ class Connection:
         self._raw_headers.clear()
 
     def on_headers_complete(self) -> None:
-        # The parser rejects headers that contain this separator.
-        names = b"\0".join(self._raw_headers).lower().decode("latin-1").split("\0")
-        values = b"\0".join(self._raw_headers.values()).decode("utf-8", "replace").split("\0")
-        self.headers = dict(zip(names, values))  # noqa: B905
+        # A node sends the names in lower case, but a proxy may not.
+        if b"".join(self._raw_headers).islower():
+            self.headers = self._raw_headers.copy()
+        else:
+            self.headers = {name.lower(): value for name, value in self._raw_headers.items()}
         # A 1xx response is followed by the real one.
         if (status := self._parser.get_status_code()) >= 200:
             # A server may refuse a request before it has read all of it.
             self._is_reusable = self.step is Step.WAIT
             self.step = Step.READ
-            if self.headers.get("content-encoding", "identity") != "identity":
+            if self.headers.get(b"content-encoding", b"identity") != b"identity":
                 raise _UnusableResponseError("the response is compressed, although the request did not allow that")
             self.status = status
-
-    def on_body(self, data: bytes) -> None:
-        self._body += data
 
     def on_message_complete(self) -> None:
         self.is_complete = bool(self.status)

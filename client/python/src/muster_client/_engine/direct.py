@@ -32,24 +32,26 @@ class DirectCall:
     """A call that begins in the caller's thread. `close` must follow, however it ends.
 
     Attributes:
-        deadline: When the call ends at the latest.
+        deadline: When the call ends at the latest, or `None` unless `prepare` has succeeded.
     """
 
     __slots__ = ("__weakref__", "_attempt", "_call", "_connection", "_engine", "_request", "deadline")
 
     _attempt: Attempt
-    deadline: float
 
     def __init__(self, engine: Engine, request: Request[Any]) -> None:
         self._engine = engine
         self._request = request
+        self.deadline: float | None = None
         self._call: Call | None = None
         self._connection: Connection | None = None
 
     def prepare(self) -> bool:
-        """Prepares the first attempt, and returns false if that needs the I/O thread."""
+        """Prepares the first attempt, and returns false if that needs the I/O thread.
+
+        The engine must belong to this process.
+        """
         engine, request = self._engine, self._request
-        self._check_not_forked()
         if not engine.admit_direct_call(self):
             return False
         started = now()
@@ -78,7 +80,7 @@ class DirectCall:
         connection.begin()
         while not connection.is_complete and (timeout := self._time_to_wait(connection)):
             connection.channel.wait_until_readable(timeout)
-            self._check_not_forked()
+            self.check_not_forked()
             connection.receive()
 
     async def wait_async(self) -> None:
@@ -103,7 +105,7 @@ class DirectCall:
             finally:
                 loop.remove_reader(descriptor)
                 timer.cancel()
-            self._check_not_forked()
+            self.check_not_forked()
             connection.receive()
 
     def cancel(self) -> None:
@@ -124,7 +126,7 @@ class DirectCall:
         ended = now()
         if engine.discovery.is_refresh_due(ended):
             engine.thread.call_soon(partial(engine.discovery.refresh_members_when_due, response.endpoint))
-        return response if call.handle_response(self._attempt, response, ended) else None
+        return response if call.handle_own_response(self._attempt, response, ended) else None
 
     async def resume(self) -> Any:
         """Continues the call on the I/O thread, and returns its result."""
@@ -147,18 +149,19 @@ class DirectCall:
         # Sending wakes a server on this machine, which may take over the core and evict our code from its caches.
         # That costs least if the sends follow each other directly.
         await asyncio.sleep(0)
-        self._check_not_forked()
-        self._attempt.timeout = self.deadline - now()
+        self.check_not_forked()
+        assert self._call
+        self._attempt.timeout = self._call.deadline - now()
         if self._attempt.timeout <= 0:
             raise UnavailableError("timed out before sending the request, because the event loop was blocked")
         connection.begin()
         # The response often arrives while the other tasks run, which saves registering the socket and a timer.
         await asyncio.sleep(0)
         if connection.channel.may_be_readable():
-            self._check_not_forked()
+            self.check_not_forked()
             connection.receive()
 
-    def _check_not_forked(self) -> None:
+    def check_not_forked(self) -> None:
         """Keeps a greenlet or a task that continues in a forked child away from the parent's connections."""
         if self._engine.thread.is_inherited:
             writes = self._request.writes
@@ -168,10 +171,11 @@ class DirectCall:
         """Returns how long to wait for the socket, or 0 if the caller has done its part."""
         if connection.failure or connection.channel.unsent:
             return 0
-        assert self._call
-        due = min(self._call.next_attempt_at, connection.sent_at + self._attempt.head_timeout, self.deadline)
+        call = self._call
+        assert call
+        due = min(call.next_attempt_at, connection.sent_at + self._attempt.head_timeout, call.deadline)
         if connection.status:
-            due = min(max(due, self._attempt.activity.busy_until), self.deadline)
+            due = min(max(due, self._attempt.activity.busy_until), call.deadline)
         left = due - now()
         return min(left, CLOCK_CHECK_INTERVAL) if left > 0 else 0
 

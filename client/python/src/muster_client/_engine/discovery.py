@@ -126,7 +126,7 @@ class Discovery:
                 self._transport.rotate_addresses(endpoint)
             response = await self._fetch(endpoint, attempt.request)
             is_served = response.is_success or response.status == 404
-            if not is_served or "muster-leader" not in response.headers or self._cluster.is_foreign(response):
+            if not is_served or b"muster-leader" not in response.headers or self._cluster.is_foreign(response):
                 raise UnavailableError(f"{endpoint} has no leader either")
             return response
 
@@ -308,7 +308,7 @@ class Discovery:
         routes.merge(reachable, leader_id, is_complete=leader_id in listed.values())
 
     async def _probe_node_id(self, endpoint: str) -> str | None:
-        request = Request(path="/livez", decode=lambda response: response.headers.get("muster-node"))
+        request = Request(path="/livez", decode=lambda response: response.header(b"muster-node"))
         try:
             return await self._send(endpoint, request)
         except MusterError:

@@ -210,7 +210,7 @@ class Engine:
                     call.handle_failure(attempt, error, now())
                 elif self._handle_response(call, attempt, *task.result()):
                     response, stream = task.result()
-                    if attempt.request.is_local_read and "muster-leader" not in response.headers:
+                    if attempt.request.is_local_read and b"muster-leader" not in response.headers:
                         response = await self.discovery.read_elsewhere_when_due(attempt, call.deadline) or response
                     return response, stream
         finally:
@@ -241,7 +241,7 @@ class Engine:
         response, connection = await self.transport.send(attempt, begun)
         if sighting := Sighting.from_response(response):
             self.cluster.follow(sighting)
-        if self.cluster.is_foreign(response) and "muster-successor" not in response.headers:
+        if self.cluster.is_foreign(response) and b"muster-successor" not in response.headers:
             with contextlib.suppress(TimeLimitError):
                 await race(self.discovery.follow_registries(), timeout=deadline - now())
         return response, connection

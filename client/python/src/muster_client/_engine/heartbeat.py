@@ -37,7 +37,7 @@ CONNECT_TIMEOUT = 2.0
 """How long all of those connections may take together."""
 RECONNECT_PAUSE = 0.05
 
-_Node = tuple[str, str, str | None]
+_Node = tuple[str, str, bytes | None]
 """An endpoint, its IP address, and the id of the node behind it."""
 
 
@@ -157,13 +157,13 @@ class Heartbeats:
                 return connection
             if connection:
                 connection.close()
-            elif response.headers.get("muster-node") == node[2]:
+            elif response.headers.get(b"muster-node") == node[2]:
                 raise response.to_error(writes=False)
         raise NoResponseError(endpoint, "its connections lead to other nodes", was_sent=True)
 
 
 def _find_node(connection: Connection) -> _Node:
-    return connection.endpoint, connection.address, connection.headers.get("muster-node")
+    return connection.endpoint, connection.address, connection.headers.get(b"muster-node")
 
 
 def _interrupt_overdue(followers: set[Follower], due_before: float) -> None:
