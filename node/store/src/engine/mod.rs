@@ -15,6 +15,7 @@
 //! - A memtable is a persistent map, so a snapshot is a cheap copy of the view.
 
 mod background;
+pub(crate) mod cache;
 mod collector;
 mod dead_ranges;
 pub(crate) mod foreign;

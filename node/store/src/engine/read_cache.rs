@@ -20,10 +20,10 @@ use bytes::{Buf, BufMut, Bytes};
 use lsm_tree::{InternalValue, Slice, ValueType};
 
 use super::background::EngineShared;
+use super::cache::Cache;
 use super::view::{RawTableRows, Tables};
 use crate::error::StateError;
 use crate::model::ReadError;
-use crate::state::Cache;
 
 /// A scan that reads more than this is not remembered.
 const MAX_ENTRY_BYTES: usize = 16 << 10;

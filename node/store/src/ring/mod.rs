@@ -49,6 +49,7 @@ use self::scanner::Scanner;
 pub(crate) use self::space::RingSpace;
 use crate::disk::reads::{DiskReadable, DiskReads};
 use crate::disk::{DiskMonitor, DiskUser};
+use crate::engine::cache::Cache;
 use crate::engine::{Engine, Rows};
 use crate::error::StateError;
 use crate::files::OpenError;
@@ -56,7 +57,7 @@ use crate::log::Log;
 use crate::memory;
 use crate::model::ReadError;
 use crate::options::StorageOptions;
-use crate::state::{Cache, Generation};
+use crate::state::Generation;
 use crate::threads::{Mutex, run_blocking_in_place, spawn_blocking};
 use crate::values::CorruptValue;
 

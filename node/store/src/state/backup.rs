@@ -16,8 +16,8 @@ use crate::error::StateError;
 use crate::model::backup::{Item, KeyOrder, KeyRecord};
 use crate::model::quota::Owner;
 use crate::model::{LeaseId, Position};
-use crate::rows::{APPLIED, AppliedState, CONFIGURATION, KEY, Lease, LeaseKeys, RowHeader, USERS};
-use crate::{rows, values};
+use crate::rows::{self, APPLIED, AppliedState, CONFIGURATION, KEY, Lease, LeaseKeys, RowHeader, USERS};
+use crate::values;
 
 impl State {
     /// Fills an empty state with the items of a backup, as if the entry at `position` had written them. Afterwards the

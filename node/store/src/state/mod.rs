@@ -25,6 +25,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use self::snapshot::{SnapshotView, SnapshotWriter, StagedSnapshot};
 use crate::disk::{DiskSpace, DiskState};
+use crate::engine::cache::Cache;
 use crate::files::{Access, OpenError};
 use crate::format::Format;
 use crate::model::auth::users::Users;
@@ -39,7 +40,6 @@ use crate::threads::{Mutex, RwLock};
 
 mod apply;
 mod backup;
-mod cache;
 mod digest;
 mod disk_reads;
 mod generation;
@@ -58,7 +58,6 @@ pub(crate) mod fuzz;
 pub(crate) mod tests;
 
 use apply::{ApplierState, SessionUsage, Sessions};
-pub(crate) use cache::Cache;
 pub use digest::{Agreement, Checkpoint, StateDigest};
 pub(crate) use generation::{Generation, open_engine_read_only};
 pub(crate) use history::EventBatch;

@@ -96,7 +96,7 @@ impl Cache {
     }
 
     /// Returns the row of a key if it is cached, and if the tree is known to have the row itself and not a stub.
-    pub(super) fn get_if_inline(&self, key: &[u8]) -> Option<Bytes> {
+    pub(crate) fn get_if_inline(&self, key: &[u8]) -> Option<Bytes> {
         let mut shard = self.shards[self.shard_index(key)].lock();
         let slot = shard.rows.get_mut(key)?;
         slot.read = true;
@@ -104,13 +104,13 @@ impl Cache {
     }
 
     /// Returns a ticket for inserting or replacing the row of a key.
-    pub(super) fn ticket(&self, key: &[u8]) -> CacheMissTicket {
+    pub(crate) fn ticket(&self, key: &[u8]) -> CacheMissTicket {
         let shard = self.shard_index(key);
         CacheMissTicket { shard, version: self.shards[shard].lock().version }
     }
 
     /// Caches a row that was read from the engine after a miss, unless the shard has changed since `ticket` was issued.
-    pub(super) fn insert_if_shard_unchanged(&self, ticket: CacheMissTicket, key: impl AsRef<[u8]>, row: Bytes) {
+    pub(crate) fn insert_if_shard_unchanged(&self, ticket: CacheMissTicket, key: impl AsRef<[u8]>, row: Bytes) {
         let mut shard = self.shards[ticket.shard].lock();
         if shard.version == ticket.version {
             shard.put(key.as_ref(), row, false, self.shard_limit);
@@ -123,7 +123,7 @@ impl Cache {
     }
 
     /// Like [`Self::set_or_remove`], for a row that is not in the value log.
-    pub(super) fn set_or_remove_inline(&self, key: &[u8], row: Option<Bytes>) {
+    pub(crate) fn set_or_remove_inline(&self, key: &[u8], row: Option<Bytes>) {
         self.update(key, row, true);
     }
 
@@ -137,7 +137,7 @@ impl Cache {
     }
 
     /// Drops all rows and invalidates all tickets.
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         for shard in &self.shards {
             let mut shard = shard.lock();
             let version = shard.version + 1;
