@@ -30,7 +30,7 @@ pub mod quantity;
 pub mod registry;
 pub mod ring;
 pub mod session;
-#[cfg(feature = "exhaustive")]
+#[doc(hidden)]
 pub mod settings;
 #[doc(hidden)]
 pub mod takeover;
