@@ -21,6 +21,8 @@ use crate::commands::backups::export::lines::Record;
 const MAX_VALUE_INPUT: u64 = 2 * text::MAX_CONTENT_BYTES;
 /// How much input any other field may take, including the space before it. It fits the longest key, fully escaped.
 const MAX_FIELD_INPUT: u64 = 128 << 10;
+/// Far more than the 64 siblings that an owner of the ring accepts, because a read merges the copies of several owners.
+const MAX_SIBLINGS: usize = 4_096;
 
 const KNOWN_FORMATS: &str =
     "`import` reads the output of `muster export`, `muster list -o json`, `consul kv export` and `etcdctl get -w json`";
@@ -192,7 +194,7 @@ impl Objects<'_> {
         let each = &mut |Object { record, .. }| {
             bytes += size_of::<Record>() + serde_json::to_string(&record)?.len();
             // No key of the ring is larger than a frame of a backup, and escapes can double that.
-            if bytes > 2 * MAX_FRAME || !record.siblings.is_empty() {
+            if bytes > 2 * MAX_FRAME || siblings.len() == MAX_SIBLINGS || !record.siblings.is_empty() {
                 return Err(io::Error::other("the key has too many siblings"));
             }
             siblings.push(record);
