@@ -26,13 +26,13 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           # The upgrade tests build the previous release from the history.
           fetch-depth: 0
           persist-credentials: false
       # Some tests compare Muster with etcd, which is installed with this version of Python.
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
@@ -41,7 +41,7 @@ jobs:
       - if: failure()
         run: sudo tar --ignore-failed-read -czf evidence.tar.gz target/release-checks /tmp/muster-*
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.step }}
           path: evidence.tar.gz
