@@ -32,7 +32,7 @@ const SIZE_UNITS: [(&[&str], u64); 5] = [
 pub struct Span(pub Duration);
 
 /// A number of bytes, such as `512`, `64KiB`, `1Gi` or `1.5 GiB`. It is formatted as a whole number and `B`, `KiB`, `MiB`
-/// or `GiB`, which every release reads.
+/// or `GiB`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size(pub u64);
 

@@ -100,7 +100,6 @@ pub struct Exchange {
     /// When the client had the result.
     pub ended: Micros,
     /// The request.
-    #[serde(alias = "ask")]
     pub invocation: Invocation,
     /// The result.
     pub reply: Reply,

@@ -34,7 +34,6 @@ pub struct RingOperation {
     /// The change, or `None` for a read.
     pub write: Option<RingWrite>,
     /// The result.
-    #[serde(alias = "answer")]
     pub response: RingResponse,
 }
 

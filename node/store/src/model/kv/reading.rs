@@ -36,8 +36,7 @@ pub struct Versioned {
     pub create_revision: u64,
     /// The revision that last modified the key.
     pub modify_revision: u64,
-    /// The number of writes to the key since it was created, starting at 1. All writes made before the cluster began to
-    /// record history count as a single write.
+    /// The number of writes to the key since it was created, starting at 1.
     pub version: u64,
     /// The lease that the key is attached to.
     pub lease: Option<LeaseId>,

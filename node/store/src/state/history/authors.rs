@@ -62,7 +62,7 @@ pub(in crate::state) struct AuthorLookup {
 }
 
 impl AuthorLookup {
-    /// Returns who wrote a revision, unless that was before the cluster began to record authors.
+    /// Returns who wrote a revision, or `None` if no row names its author, as for the revisions before a restore.
     pub(in crate::state) fn find(&mut self, snapshot: &Snapshot, revision: u64) -> Result<Option<String>, StateError> {
         let row = match self.known.take() {
             Some((row, last)) if (row.start..=last).contains(&revision) => row,
