@@ -60,7 +60,7 @@ impl Du {
         match format {
             Format::Json => output::print_json(&usage)?,
             Format::Plain => {
-                for (prefix, DataSize { keys, bytes }) in rows {
+                for (prefix, DataSize { keys, bytes, .. }) in rows {
                     output::print_tab_separated([bytes.to_string(), keys.to_string(), prefix])?;
                 }
             }
