@@ -199,6 +199,10 @@ pub struct Status {
     pub revision: u64,
     /// The oldest revision that can be read.
     pub oldest_revision: u64,
+    /// Until when a revert has suspended `history_keep`, in milliseconds since 1970; absent if it is not suspended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub retention_paused_until_ms: Option<u64>,
     /// The number of keys in `/kv`; `null` while the node is still counting the keys after a start.
     pub keys: Option<u64>,
     /// The node's checks and repairs of its data.

@@ -244,6 +244,9 @@ pub struct CompactResponse {
     /// The oldest revision that can be read. It is higher than the requested revision if an earlier compaction went
     /// further.
     pub oldest_revision: u64,
+    /// The prefixes whose kept versions stay readable until `POST /versions/purge`; absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_prefixes: Vec<Key>,
 }
 
 /// The body of `POST /retention/pause`.

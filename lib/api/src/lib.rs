@@ -38,6 +38,7 @@ pub mod time;
 pub mod txn;
 pub mod usage;
 pub mod users;
+pub mod versions;
 pub mod watch;
 
 pub use error::{ErrorBody, ErrorCode, ErrorDetail, FailureKind, Outcome};

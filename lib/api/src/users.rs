@@ -1,4 +1,4 @@
-//! Users and roles: `/users` and `/login`.
+//! Users and roles: `/users`, `/whoami` and `/login`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,6 +23,26 @@ pub struct Users {
     pub users: BTreeMap<String, User>,
     /// The permissions of each role.
     pub roles: BTreeMap<String, Vec<Permission>>,
+}
+
+/// Response to `GET /whoami`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct Identity {
+    /// The name of the cluster.
+    pub cluster_name: String,
+    /// The user, if the request has one.
+    #[cfg_attr(feature = "openapi", schema(required))]
+    pub user: Option<String>,
+    /// Whether the client may do everything: it has the role `root`, or authentication is disabled.
+    pub root: bool,
+    /// The user's roles.
+    pub roles: BTreeSet<String>,
+    /// The permissions of those roles; empty if `root` is true.
+    pub permissions: Vec<Permission>,
+    /// Whether anything has been written to the ring.
+    pub ring_used: bool,
 }
 
 /// A user.

@@ -25,16 +25,20 @@ pub struct Event {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub previous: Option<Item>,
-    /// When the leader accepted the write, such as `2026-12-29T09:30:00Z`. Only `/history` includes it, and only if it
-    /// is known.
+    /// When the leader accepted the write, such as `2026-12-29T09:30:00Z`. `/history` and watches with `authors=true`
+    /// include it if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub time: Option<String>,
     /// Who made the change: a user's name, `(anonymous)`, `(lease expired)` or `(muster)`. A name that begins with `(`
-    /// or `"` is quoted. Only `/history` includes it, and only if it is known.
+    /// or `"` is quoted. `/history` and watches with `authors=true` include it if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub author: Option<String>,
+    /// Why the change was made. It comes with `author`, if the write had a `message` and the change is still kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub message: Option<String>,
 }
 
 impl Event {
@@ -93,7 +97,7 @@ pub struct Events {
 pub struct History {
     /// The changes of the key, newest first.
     pub events: Vec<Event>,
-    /// The `revision` of the next page; `null` if the history has no older change.
+    /// The `revision` of the next page; `null` if no older change is known.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<u64>,
 }
@@ -105,7 +109,15 @@ pub struct History {
 pub struct PrefixHistory {
     /// The changes of the keys, newest first. A page may be short, or even empty, although more follow.
     pub events: Vec<Event>,
-    /// The `before` of the next page; `null` once the start of the history is reached.
+    /// The `before` of the next page; `null` on the last page.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<String>,
+    /// The revision at which the history begins, if this page had to look further back. Before that revision, only kept
+    /// versions are listed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub kept_only_before: Option<u64>,
+    /// `true` if the user may not read all keys with the prefix, so that changes may be missing. Otherwise it is absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub filtered: bool,
 }

@@ -8,7 +8,7 @@ use muster_sim::scene::{LIMIT, ask, put, run_for, spawn_on, start_cluster, until
 use muster_store::model::ClusterVersion;
 use muster_test_support::history::operation::{Call, Condition};
 
-const CURRENT: u16 = ClusterVersion::FIRST.0;
+const CURRENT: u16 = ClusterVersion::V9.0;
 const NEXT: u16 = CURRENT + 1;
 
 fn install(cluster: &mut Cluster, node: usize, version: u16) {

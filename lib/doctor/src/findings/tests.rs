@@ -67,6 +67,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         assembling: None,
         holds_upgrade: false,
         debug_build: false,
+        retention_paused_until_ms: None,
         keys: None,
         conditions: Vec::new(),
         disk: Disk { free_bytes: 1 << 40, ..Disk::default() },

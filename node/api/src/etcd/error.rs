@@ -183,6 +183,7 @@ impl ToStatus for WriteError {
             }
             WriteError::NoLeader(_) => Status::NO_LEADER,
             WriteError::Unknown => Status::TIMEOUT,
+            WriteError::UpgradePending(_) => Status::new(Code::FailedPrecondition, self.to_string()),
             WriteError::Overloaded => Status::OVERLOADED,
             WriteError::DiskFull(_) => Status::NO_SPACE,
             WriteError::Stopping => Status::STOPPED,

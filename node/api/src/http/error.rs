@@ -291,6 +291,7 @@ impl From<WriteError> for ApiError {
             WriteError::NoLeader(_) => ErrorCode::NoLeader,
             WriteError::Unknown => ErrorCode::Timeout,
             WriteError::UnknownSession => ErrorCode::Conflict,
+            WriteError::UpgradePending(_) => ErrorCode::UpgradePending,
             WriteError::Overloaded => ErrorCode::Overloaded,
             WriteError::DiskFull(_) => ErrorCode::DiskFull,
             WriteError::NotReady(_) | WriteError::Stopping => ErrorCode::NotReady,

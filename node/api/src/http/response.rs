@@ -170,6 +170,7 @@ pub(super) fn to_api_event(
         previous: previous.map(|found| to_api_item(key, found)),
         time: None,
         author: None,
+        message: None,
     }
 }
 

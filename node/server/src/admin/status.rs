@@ -182,6 +182,7 @@ impl Reporter {
             id: self.view.me(),
             name: self.flags.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            retention_paused_until_ms: self.keyspace.retention_pause_left().map(|left| to_whole_millis(now + left)),
             debug_build: cfg!(debug_assertions),
             cluster_id: self.view.cluster_id(),
             cluster_age_ms: created.map(|created| to_whole_millis(now.saturating_sub(created))),

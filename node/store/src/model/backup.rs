@@ -5,7 +5,7 @@ use muster_api::backup::Summary;
 use serde::{Deserialize, Serialize};
 
 use super::auth::users::Users;
-use super::{LeaseId, Versioned};
+use super::{ClusterVersion, LeaseId, Versioned};
 
 /// A part of a backup. All leases come before the first key. New variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +64,16 @@ impl From<Versioned> for KeyRecord {
 }
 
 impl Item {
+    /// Returns the cluster version that a cluster with this item must have. Otherwise a node of an earlier release could
+    /// join it, and diverge.
+    pub fn required_version(&self) -> ClusterVersion {
+        match self {
+            Self::End | Self::Setting(..) | Self::Users(_) | Self::Lease { .. } | Self::Key(..) => {
+                ClusterVersion::FIRST
+            }
+        }
+    }
+
     /// Adds this item to the counts of `summary`.
     pub fn count_in(&self, summary: &mut Summary) {
         match self {

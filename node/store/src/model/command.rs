@@ -196,6 +196,13 @@ impl From<ClusterOperation> for Write {
 }
 
 impl Command {
+    /// Returns the cluster version from which the command may be written to the log.
+    pub fn required_version(&self) -> ClusterVersion {
+        match self {
+            Self::Kv(_) | Self::Cluster(_) => ClusterVersion::FIRST,
+        }
+    }
+
     /// Returns the stored data that applying the command reads; see `Operation::data_read_when_applied`.
     pub fn data_read_when_applied(&self) -> StoredReads<'_> {
         match self {

@@ -1,6 +1,6 @@
 //! The errors of reads and writes in the Raft-replicated keyspace.
 
-use super::Rejection;
+use super::{ClusterVersion, Rejection};
 
 /// Why a write was not applied, or may not have been.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -35,6 +35,13 @@ pub enum WriteError {
          Idempotency-Key"
     )]
     UnknownSession,
+    /// The write needs this cluster version, which the cluster has not reached; nothing was applied.
+    #[error(
+        "this needs cluster version {}; upgrade all nodes, and run `muster cluster finalize-upgrade` if the version is \
+         held. Nothing was written",
+        .0.0
+    )]
+    UpgradePending(ClusterVersion),
     /// Too many writes are queued; nothing was applied.
     #[error("too many writes are waiting for the leader; nothing was written, retry later")]
     Overloaded,

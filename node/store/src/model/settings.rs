@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::time::Duration;
 
 pub use muster_api::settings::*;
 use uuid::Uuid;
@@ -22,7 +23,13 @@ pub fn is_kept_by_restore(name: &str, is_successor: bool) -> bool {
 
 /// Returns whether retention is paused at this log time; see `RETENTION_PAUSED`.
 pub fn is_retention_paused(configuration: &BTreeMap<String, String>, log_time_ms: u64) -> bool {
-    RETENTION_PAUSED.get(configuration).map_or(true, |until| Some(log_time_ms) < until)
+    RETENTION_PAUSED.check(configuration).is_err() || retention_pause_left(configuration, log_time_ms).is_some()
+}
+
+/// Returns for how long after this log time a revert has paused retention.
+pub fn retention_pause_left(configuration: &BTreeMap<String, String>, log_time_ms: u64) -> Option<Duration> {
+    let until = RETENTION_PAUSED.get_valid(configuration).filter(|until| *until > log_time_ms)?;
+    Some(Duration::from_millis(until - log_time_ms))
 }
 
 /// Returns the clusters that this cluster has replaced in restores and recoveries, the most recent first.

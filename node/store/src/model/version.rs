@@ -2,9 +2,11 @@
 //!
 //! ```text
 //! version 8   release 5.0
+//! version 9   release 6.0
 //! ```
 //!
-//! - A cluster is at [`ClusterVersion::FIRST`] from its first log entry on, whether it is new or restored.
+//! - A cluster is at [`ClusterVersion::FIRST`] from its first log entry on, whether it is new or restored. Only
+//!   restored data that [needs a later version](super::backup::Item::required_version) starts at that version.
 //! - The version is replicated, and never decreases.
 //! - Each node publishes the newest version that it supports. The leader raises the version once all nodes support it.
 //! - While any node runs with `--hold-version`, only an operator can raise the version, by finalizing the upgrade.
@@ -25,12 +27,14 @@ pub struct ClusterVersion(pub u16);
 impl ClusterVersion {
     /// The version of a cluster whose version has never been raised.
     pub const FIRST: Self = Self(8);
+    /// The version of release 6.0.
+    pub const V9: Self = Self(9);
     /// The name of the version in the replicated configuration.
     pub(crate) const SETTING: &str = "version";
 
     /// Returns the newest version that this release supports.
     pub fn newest() -> Self {
-        let newest = Self::FIRST;
+        let newest = Self::V9;
         #[cfg(simulated)]
         if muster_cluster::world::runs_next_release() {
             return Self(newest.0 + 1);

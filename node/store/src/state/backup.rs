@@ -15,8 +15,10 @@ use crate::engine::{RowSorter, Rows, WriteRow};
 use crate::error::StateError;
 use crate::model::backup::{Item, KeyOrder, KeyRecord};
 use crate::model::quota::Owner;
-use crate::model::{LeaseId, Position};
-use crate::rows::{self, APPLIED, AppliedState, CONFIGURATION, KEY, Lease, LeaseKeys, RowHeader, USERS};
+use crate::model::{ClusterVersion, LeaseId, Position};
+use crate::rows::{
+    self, APPLIED, AppliedState, CLUSTER_VERSION, CONFIGURATION, KEY, Lease, LeaseKeys, RowHeader, USERS,
+};
 use crate::values;
 
 impl State {
@@ -37,6 +39,7 @@ impl State {
         let mut applied = AppliedState { log_time_ms, ..AppliedState::from_position(position) };
         applied.skip_to_revision(revision);
         let mut batch = Rows::new();
+        let mut version = ClusterVersion::FIRST;
         engine.ingest_sorted_rows(|write| {
             let new_sorter = || RowSorter::new(&generation.dir, self.options.thresholds.sort_buffer_bytes);
             let mut loader = BackupLoader {
@@ -50,9 +53,16 @@ impl State {
                 leased_keys: new_sorter(),
                 buffer: Vec::new(),
             };
-            items(&mut |item| loader.add_item(item))?;
+            items(&mut |item| {
+                version = version.max(item.required_version());
+                loader.add_item(item)
+            })?;
             loader.finish()
         })?;
+        if version > ClusterVersion::FIRST {
+            self.upgrade_data_format(version)?;
+            batch.insert(CLUSTER_VERSION.to_vec(), Some(version.0.to_string().into()));
+        }
         batch.insert(APPLIED.to_vec(), Some(rows::encode_applied_state(&applied)?));
         engine.commit(&batch, applied.position)?;
         engine.flush()?;

@@ -26,7 +26,7 @@ const LONG_TIMEOUTS: [&str; 4] = ["--heartbeat", "200ms", "--election-timeout", 
 
 /// The cluster versions of the previous release and of this release.
 const PREVIOUS_VERSION: u16 = 8;
-const NEW_VERSION: u16 = 8;
+const NEW_VERSION: u16 = 9;
 
 fn old(name: &str) -> PathBuf {
     binaries::old_program(name).expect("MUSTER_OLD_BIN_DIR must name the binaries of the previous release")

@@ -34,7 +34,7 @@ impl Compact {
         };
         let oldest_revision = client.admin().compact(revision).await?;
         match format {
-            Format::Json => output::print_json(&CompactResponse { oldest_revision })?,
+            Format::Json => output::print_json(&CompactResponse { oldest_revision, kept_prefixes: Vec::new() })?,
             Format::Plain => output::print_line(&oldest_revision.to_string())?,
             Format::Table => output::print_line(&format!("the history begins at revision {oldest_revision}"))?,
         }

@@ -131,6 +131,7 @@ impl Watch {
             previous: None,
             time: None,
             author: None,
+            message: None,
         };
         Ok(current.map_ok(to_event).chain(changes).boxed())
     }

@@ -100,7 +100,12 @@ pub(super) async fn get_prefix_history(app: &AppState, request: &HttpRequest) ->
     drop(permit);
     allow()?;
     let (changes, next) = &reading.data;
-    let page = PrefixHistory { events: to_api_events(changes), next: next.map(|next| next.to_string()) };
+    let page = PrefixHistory {
+        events: to_api_events(changes),
+        next: next.map(|next| next.to_string()),
+        kept_only_before: None,
+        filtered: false,
+    };
     let mut response = response::reserved_json(&page, &reservation)?;
     response::set_freshness_headers(response.headers_mut(), &reading);
     Ok(response)
@@ -146,7 +151,7 @@ pub(super) async fn compact_history(
         Err(WriteError::Rejected(Rejection::Compacted { oldest })) => oldest,
         Err(error) => return Err(error.into()),
     };
-    Ok(response::ok_json(&CompactResponse { oldest_revision }))
+    Ok(response::ok_json(&CompactResponse { oldest_revision, kept_prefixes: Vec::new() }))
 }
 
 /// Find the latest revision, or the revision at a time.

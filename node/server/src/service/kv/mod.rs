@@ -20,7 +20,7 @@ use muster_replication::raft::{ClusterView, Eligibility, LeaderRefusal, Leases, 
 use muster_store::disk::reads::DiskReads;
 use muster_store::log::Log;
 use muster_store::model::auth::users::Users;
-use muster_store::model::{ClusterOperation, ClusterVersion, ReadError, WriteError};
+use muster_store::model::{ClusterOperation, ClusterVersion, ReadError, WriteError, settings};
 use muster_store::rows::History;
 use muster_store::state::{ApplyProgress, State};
 use muster_store::storage::Storage;
@@ -34,6 +34,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use uuid::Uuid;
 
 use crate::service::kv::arrivals::RevisionWaiters;
+use crate::service::kv::retention::LogTimeEstimate;
 
 /// The delay before retrying a request that the leader refused or never received.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -76,6 +77,7 @@ pub struct Keyspace {
     /// number from it, so that the node can retry the write without applying it twice.
     session: Arc<Session>,
     revision_waiters: RevisionWaiters,
+    log_time: Arc<LogTimeEstimate>,
     /// The number of requests that are waiting to retry.
     retrying: AtomicU32,
     _tasks: [AbortOnDropHandle<()>; 4],
@@ -86,11 +88,13 @@ impl Keyspace {
     pub(crate) fn new(replication: &Replication, storage: &Storage) -> Self {
         let state = storage.state().clone();
         let watches = Arc::new(Watches::new(state.clone()));
+        let log_time = Arc::new(LogTimeEstimate::default());
         let retention = retention::enforce_history_limits(
             replication.view.clone(),
             replication.proposer.clone(),
             state.clone(),
             storage.subscribe_disk_state(),
+            log_time.clone(),
         );
         let upgrade = raise_cluster_version_when_ready(replication.view.clone(), replication.proposer.clone());
         let closed = watch::Sender::new(None);
@@ -122,6 +126,7 @@ impl Keyspace {
             runtime: Handle::current(),
             session: Session::new(world::uuid().as_u128()),
             revision_waiters: arrivals,
+            log_time,
             retrying: AtomicU32::new(0),
         }
     }
@@ -139,6 +144,12 @@ impl Keyspace {
     /// Returns the range of revisions that this node's history covers.
     pub fn history_range(&self) -> History {
         self.progress.borrow().history
+    }
+
+    /// Returns for how much longer a revert has paused the history's retention.
+    pub(crate) fn retention_pause_left(&self) -> Option<Duration> {
+        let applied_ms = self.progress.borrow().log_time_ms;
+        settings::retention_pause_left(&self.view.configuration(), self.log_time.now_ms(applied_ms))
     }
 
     /// Returns the leader, if this node has heard from it recently.
@@ -224,12 +235,17 @@ impl Keyspace {
         if self.is_auth_data_current() {
             return Ok(());
         }
-        Box::pin(self.ensure_linearizable(Instant::now() + timeout)).await.map_err(|error| match error {
+        Box::pin(self.ensure_linearizable(Instant::now() + timeout)).await.map_err(|error| self.to_write_error(error))
+    }
+
+    /// Converts the error of catching up before a write.
+    fn to_write_error(&self, error: ReadError) -> WriteError {
+        match error {
             ReadError::NoLeader(_) => WriteError::NoLeader(self.view.leader_unavailable_reason()),
             ReadError::TooStale(why) | ReadError::NotReady(why) => WriteError::NotReady(why),
             ReadError::Stopping => WriteError::Stopping,
             error => error.into(),
-        })
+        }
     }
 
     /// Returns whether this node has applied any log entry. Until then, it has not heard from its cluster.
@@ -302,6 +318,24 @@ impl Keyspace {
             sleep_until(*end).await;
         }
         error
+    }
+
+    /// Fails unless the cluster has reached `version`. Waits if the leader is about to raise the version, as in a new or
+    /// restored cluster.
+    pub async fn require_version(&self, version: ClusterVersion, deadline: Instant) -> Result<(), WriteError> {
+        while self.view.cluster_version() < version {
+            // This node may only be behind.
+            self.ensure_linearizable(deadline).await.map_err(|error| self.to_write_error(error))?;
+            if self.view.cluster_version() >= version {
+                break;
+            }
+            let will_rise = self.view.all_nodes_support_version(version) && !self.view.is_version_held();
+            if !will_rise || Instant::now() + 2 * VERSION_POLL_INTERVAL >= deadline {
+                return Err(WriteError::UpgradePending(version));
+            }
+            sleep(VERSION_POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Retries `ask` until it gets a response from a leader that a quorum has confirmed.

@@ -17,6 +17,7 @@ use muster_replication::raft::{ClusterView, Proposer};
 use muster_store::disk::{DiskSpace, DiskState};
 use muster_store::model::{Operation, settings};
 use muster_store::state::State;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -36,6 +37,21 @@ const QUIET_HISTORY_AGE: Duration = Duration::from_secs(30 * 24 * 3_600);
 const QUIET_HISTORY_BYTES: u64 = 64 << 20;
 /// How often the leader looks for revisions that have reached [`QUIET_HISTORY_AGE`]. The search scans all time rows.
 const QUIET_SEARCH_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// Estimates the current log time. The applied log time stands still while nothing is written, and a pause of the
+/// retention must end on an idle cluster too.
+#[derive(Debug, Default)]
+pub(super) struct LogTimeEstimate(Mutex<Option<(u64, Instant)>>);
+
+impl LogTimeEstimate {
+    /// Returns `applied_ms` plus the time since the first call with that value.
+    pub(super) fn now_ms(&self, applied_ms: u64) -> u64 {
+        let mut seen = self.0.lock();
+        seen.take_if(|(ms, _)| *ms != applied_ms);
+        let (_, since) = seen.get_or_insert((applied_ms, Instant::now()));
+        applied_ms.saturating_add(since.elapsed().as_millis() as u64)
+    }
+}
 
 /// Decides how far `history_keep = auto` may compact.
 #[derive(Debug, Default)]
@@ -98,6 +114,7 @@ pub(super) async fn enforce_history_limits(
     proposer: Proposer,
     state: Arc<State>,
     disk: watch::Receiver<DiskState>,
+    log_time: Arc<LogTimeEstimate>,
 ) {
     let mut ages = RevisionSamples::default();
     let mut quiet_history = QuietHistory::default();
@@ -110,7 +127,7 @@ pub(super) async fn enforce_history_limits(
         let now = *progress.borrow();
         let disk = *disk.borrow();
         let configuration = view.subscribe_configuration().borrow().clone();
-        let is_paused = settings::is_retention_paused(&configuration, now.log_time_ms);
+        let is_paused = settings::is_retention_paused(&configuration, log_time.now_ms(now.log_time_ms));
         let size =
             settings::HISTORY_SIZE.get(&configuration).0.saturating_mul(if is_paused { PAUSED_SIZE_FACTOR } else { 1 });
         let size_limit = history_size_limit(size, state.history_bytes(), &disk);
@@ -200,6 +217,14 @@ mod tests {
         let progress = *state.subscribe_progress().borrow();
         state.delete_old_history(&progress).unwrap();
         assert!(QuietHistory::default().find_compaction_target(&state, day(22), 16 << 20).await > 80);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_log_time_goes_on_without_writes() {
+        let log_time = LogTimeEstimate::default();
+        assert_eq!(log_time.now_ms(500), 500);
+        tokio::time::advance(TICK).await;
+        assert_eq!([log_time.now_ms(500), log_time.now_ms(900)], [1_500, 900]);
     }
 
     #[test]

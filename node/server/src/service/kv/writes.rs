@@ -249,6 +249,11 @@ impl Keyspace {
         mut origin: Origin,
         mut deadline: Instant,
     ) -> Result<Outcome, WriteError> {
+        // A node of an earlier release could not decode the write, so it must not even be forwarded.
+        let version = command.required_version();
+        if version > ClusterVersion::FIRST {
+            Box::pin(self.require_version(version, deadline)).await?;
+        }
         let _phase = trace::enter_phase(Phase::Commit);
         let mut leadership = self.view.subscribe_leadership();
         // Set once an attempt may have been applied. From then on, a failure must be reported as an unknown outcome.
