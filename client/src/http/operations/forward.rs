@@ -7,6 +7,7 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use reqwest::Method;
 use reqwest::header::{HeaderName, HeaderValue};
 
+use crate::api::Outcome;
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::transport::Request;
@@ -33,15 +34,15 @@ impl std::fmt::Debug for RawResponse {
 
 impl Client {
     /// Sends any HTTP request to one node with this client's credentials, and returns its response whatever the status.
-    /// `target` is the path with the query. The request is not retried, but if the node fails, the next request goes to
-    /// another node.
+    /// `target` is the path with the query. If a node does not respond, the request goes to the next one, unless it is
+    /// a write that may have been applied.
     ///
     /// The node takes the request for this client's own, and so does not protect it against DNS rebinding. A proxy that
     /// browsers can reach must check the host name and the origin itself.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a malformed method, target or header, and [`Error::NoResponse`] if the node does not
-    /// begin its response within the client's timeout.
+    /// [`Error::Invalid`] for a malformed method, target or header, and [`Error::NoResponse`] if no node
+    /// begins its response within the client's timeout.
     pub async fn forward(
         &self,
         method: &str,
@@ -62,7 +63,15 @@ impl Client {
             let name = HeaderName::try_from(name).map_err(|_| invalid("header"))?;
             request.headers.append(name, HeaderValue::try_from(value).map_err(|_| invalid("header"))?);
         }
-        let response = self.send_once(&request).await?;
+        let mut attempts = 1;
+        let response = loop {
+            match self.send_once(&request).await {
+                Err(Error::NoResponse { outcome: Outcome::NotApplied, .. }) if attempts < self.endpoints().len() => {
+                    attempts += 1;
+                }
+                response => break response?,
+            }
+        };
         let rest = stream::try_unfold(response.body_stream, async |rest| {
             let Some(mut response) = rest else { return Ok(None) };
             let chunk = response.chunk().await.map_err(io::Error::other)?;

@@ -69,16 +69,8 @@ pub(super) async fn check_may_replace(client: &Client, path: &Path, new: &Summar
 /// Asks a node of the cluster `ours` whether that has replaced `theirs`, in a restore or a recovery.
 async fn has_replaced(client: &Client, ours: Uuid, theirs: Uuid) -> Result<bool, Error> {
     // A node refuses a request for another cluster, and then lists its predecessors.
-    let ask =
-        || client.forward("GET", "/revision", vec![(header::CLUSTER.into(), theirs.to_string().into())], Bytes::new());
-    let mut response = ask().await;
-    // After a failure, the next request goes to another node.
-    for _ in 1..client.endpoints().len() {
-        if response.is_err() {
-            response = ask().await;
-        }
-    }
-    let headers = response?.headers;
+    let for_theirs = vec![(header::CLUSTER.into(), theirs.to_string().into())];
+    let headers = client.forward("GET", "/revision", for_theirs, Bytes::new()).await?.headers;
     let has = |name: &str, id: Uuid| {
         headers.iter().any(|(found, ids)| found == name && String::from_utf8_lossy(ids).contains(&id.to_string()))
     };
