@@ -3,14 +3,15 @@
 //! A rejected transaction is split in half and retried, until only the keys that cannot be written remain.
 
 use muster_client::api::kv::Value;
-use muster_client::api::txn::{Condition, Operation, Put, Relation, TxnResponse};
+use muster_client::api::txn::{Condition, Operation, Put, Relation};
 use muster_client::api::{ErrorCode, Key, Outcome};
-use muster_client::{Client, Error};
+use muster_client::{Client, Error, Txn};
 
 use crate::failure::{Failure, Status};
 
-/// The maximum number of writes and bytes per batch. Every node accepts that by default, and other writes do not wait long.
-pub(crate) const MAX_WRITES: usize = 128;
+/// The maximum number of writes and bytes per batch. Other writes wait only milliseconds for that. A node of release 5.0
+/// takes 128 writes by default, so its batches are split three times.
+const MAX_WRITES: usize = 1_000;
 const MAX_BYTES: usize = 1 << 20;
 
 /// A put or a delete of one key.
@@ -49,9 +50,19 @@ impl SkipReason {
 pub(crate) struct Batch {
     writes: Vec<KeyWrite>,
     bytes: usize,
+    message: String,
 }
 
 impl Batch {
+    /// Creates a batch whose writes carry `message`, unless that is empty.
+    pub(crate) fn with_message(message: &str) -> Self {
+        Self { message: message.to_owned(), ..Self::default() }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.writes.len()
+    }
+
     pub(crate) fn push(&mut self, write: KeyWrite) {
         let value = write.put.as_ref().and_then(|put| put.value.as_ref());
         self.bytes += 2 * write.key.as_bytes().len() + value.map_or(0, |value| value.0.len());
@@ -65,11 +76,13 @@ impl Batch {
     /// Sends the writes in order, and returns the keys that were skipped.
     pub(crate) async fn send(&mut self, client: &Client) -> Result<Vec<(Key, SkipReason)>, Failure> {
         use ErrorCode::{BadRequest, Conflict, Forbidden, NotFound, TooLarge};
-        let writes = std::mem::take(self).writes;
+        let writes = std::mem::take(&mut self.writes);
+        self.bytes = 0;
         let mut skipped = Vec::new();
         let mut parts = vec![&writes[..]];
         while let Some(part @ [first, ..]) = parts.pop() {
-            match send_as_transaction(client, part, Vec::new()).await.map(|response| response.succeeded) {
+            let transaction = build_transaction(client, part, Vec::new()).message(&self.message);
+            match transaction.await.map(|response| response.succeeded) {
                 Ok(true) => {}
                 Ok(false)
                 | Err(Error::Refused { code: BadRequest | Conflict | Forbidden | NotFound | TooLarge, .. })
@@ -100,12 +113,8 @@ impl KeyWrite {
     }
 }
 
-/// Sends `writes` in one transaction. It succeeds if all their conditions hold, and the `extra` ones.
-pub(crate) async fn send_as_transaction(
-    client: &Client,
-    writes: &[KeyWrite],
-    extra: Vec<Condition>,
-) -> Result<TxnResponse, Error> {
+/// Returns one transaction for `writes`. It succeeds if all their conditions hold, and the `extra` ones.
+pub(crate) fn build_transaction(client: &Client, writes: &[KeyWrite], extra: Vec<Condition>) -> Txn {
     let mut txn = extra.into_iter().fold(client.txn(), |txn, condition| txn.when(condition));
     for KeyWrite { key, condition, put } in writes {
         if let Some(condition) = condition {
@@ -113,7 +122,7 @@ pub(crate) async fn send_as_transaction(
         }
         txn = txn.then(put.clone().map_or_else(|| Operation::delete(key), Operation::Put));
     }
-    txn.await
+    txn
 }
 
 /// Fails if the cluster would refuse `writes` as one transaction, for their size or for a missing permission. It changes no key.
@@ -126,7 +135,7 @@ pub(crate) async fn rehearse_transaction(client: &Client, mut writes: Vec<KeyWri
     for value in writes.iter_mut().filter_map(|write| write.put.as_mut()?.value.as_mut()) {
         *value = Value(vec![0; value.0.len()].into());
     }
-    send_as_transaction(client, &writes, Vec::new()).await.map(drop)
+    build_transaction(client, &writes, Vec::new()).await.map(drop)
 }
 
 /// Fails if the user may not run `operation`. It changes no key, because without conditions the `else` branch never runs.

@@ -7,6 +7,7 @@ mod all_keys;
 mod batch;
 mod child;
 mod commands;
+mod confirm;
 mod connect;
 mod diff;
 mod failure;

@@ -55,6 +55,8 @@ async fn help_is_as_reviewed() {
         "status du",
         "status top",
         "cluster compact",
+        "cluster keep-versions",
+        "cluster purge-versions",
         "backup",
         "archive",
         "verify",

@@ -21,6 +21,7 @@ pub use operations::backup::{BackupError, BackupOptions};
 pub use operations::cache::{Cache, CacheBuilder, CacheError, Change, Changes, Snapshot};
 pub use operations::cluster::Admin;
 pub use operations::forward::{Headers, RawResponse};
+pub use operations::history::HistoryBuilder;
 pub use operations::lease::Lease;
 pub use operations::list::{List, ListBuilder};
 pub use operations::lock::{Election, Lock, LockBuilder};

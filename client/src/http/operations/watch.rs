@@ -38,6 +38,7 @@ pub struct WatchBuilder {
     client: Client,
     keys: Vec<(&'static str, Key)>,
     previous: bool,
+    authors: bool,
     from: Option<u64>,
 }
 
@@ -84,6 +85,7 @@ struct ReconnectingWatch {
     /// The query parameters that select the watched keys.
     keys: Vec<(&'static str, Key)>,
     previous: bool,
+    authors: bool,
     /// The revision to resume from, which is the first revision whose events have not all been delivered. `None` starts
     /// with the next write.
     from: Option<u64>,
@@ -156,7 +158,7 @@ impl Client {
     }
 
     fn new_watch_builder(&self, keys: Vec<(&'static str, Key)>) -> WatchBuilder {
-        WatchBuilder { client: self.clone(), keys, previous: false, from: None }
+        WatchBuilder { client: self.clone(), keys, previous: false, authors: false, from: None }
     }
 }
 
@@ -172,12 +174,19 @@ impl WatchBuilder {
         Self { previous: true, ..self }
     }
 
+    /// Includes the author and the time of each change, and its message if a rule keeps that. Nodes of release 5.0
+    /// refuse this option.
+    pub fn authors(self) -> Self {
+        Self { authors: true, ..self }
+    }
+
     async fn start(self) -> Result<Watch, Error> {
-        let Self { client, keys, previous, from } = self;
+        let Self { client, keys, previous, authors, from } = self;
         let mut source = ReconnectingWatch {
             client,
             keys,
             previous,
+            authors,
             from,
             yielded: 0,
             has_connected: false,
@@ -275,6 +284,7 @@ impl ReconnectingWatch {
                 .fold(RequestTarget::new("/watch"), |target, (name, key)| target.with_query_bytes(name, Some(key)));
             let target = target
                 .with_optional_query("previous", self.previous.then_some(true))
+                .with_optional_query("authors", self.authors.then_some(true))
                 .with_query("progress", Span(PROGRESS_INTERVAL));
             let request = match self.from {
                 Some(from) => Request::get(target.with_query("start_revision", from).into_string()),

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use percent_encoding::utf8_percent_encode;
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, Entry, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use tokio::time::Instant;
@@ -17,11 +18,12 @@ use uuid::Uuid;
 use super::update::Increment;
 #[cfg(doc)]
 use crate::api::ErrorCode;
+use crate::api::key::ESCAPED;
 use crate::api::kv::{DeletePrefixResponse, DeleteResponse, PutResponse};
 use crate::api::lease::LeaseId;
 use crate::api::quantity::Span;
 use crate::api::txn::{self, TxnResponse};
-use crate::api::{Key, Outcome, header, session};
+use crate::api::{Key, Outcome, header, session, versions};
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::retry;
@@ -60,6 +62,14 @@ impl WriteBuilder {
     pub(crate) fn add_query_param(&mut self, name: &str, value: impl std::fmt::Display) {
         if let Ok(target) = &mut self.target {
             append_query_param(target, name, value);
+        }
+    }
+
+    pub(super) fn set_message(&mut self, message: &str) {
+        match versions::check_message(message) {
+            Ok(()) if message.is_empty() => {}
+            Ok(()) => self.add_query_param("message", utf8_percent_encode(message, ESCAPED)),
+            Err(error) => self.mark_invalid(error.to_string()),
         }
     }
 
@@ -153,6 +163,14 @@ macro_rules! write_options {
             /// Sets the timeout of the call, including retries.
             pub fn timeout(mut self, timeout: Duration) -> Self {
                 self.write.timeout = Some(timeout);
+                self
+            }
+
+            /// Says why the change is made, in one line of up to 200 bytes. The history shows the message for keys that
+            /// have [kept versions](crate::api::versions). An empty message is none. Before cluster version 9, a write
+            /// with a message is refused.
+            pub fn message(mut self, message: &str) -> Self {
+                self.write.set_message(message);
                 self
             }
 
@@ -470,6 +488,8 @@ mod tests {
         assert!(wrong(client().put("k", "v").content_type("a\nb").write));
         assert!(wrong(client().put("k", "v").idempotency_key("").write));
         assert!(wrong(client().put("k", "v").idempotency_key("x".repeat(129)).write));
+        assert!(wrong(client().put("k", "v").message("a\nb").write));
+        assert!(wrong(client().delete("k").message(&"x".repeat(201)).write));
         assert!(wrong(client().delete_prefix("").write));
         assert_eq!(client().delete_all().write.target.unwrap(), "/kv?prefix=&all=true");
     }

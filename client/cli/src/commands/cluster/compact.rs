@@ -4,14 +4,15 @@ use clap::Args;
 use muster_client::Client;
 use muster_client::api::kv::CompactResponse;
 
+use crate::commands::data::message::fetch_rules;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
 /// Drop the history before a revision
 ///
 /// Current keys are not affected. Old values are hidden, but not erased from the disks, so rotate a leaked secret.
-/// The cluster also compacts automatically: see history-keep and history-size in
-/// `muster cluster config`.
+/// Kept versions stay readable until `muster cluster purge-versions`. The cluster also compacts automatically: see
+/// history-keep and history-size in `muster cluster config`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster cluster compact 4100
@@ -32,11 +33,19 @@ impl Compact {
             Some(revision) => revision,
             None => client.txn().await?.revision,
         };
+        let kept_prefixes = Vec::from_iter(fetch_rules(client).await?.rules.into_iter().map(|rule| rule.prefix));
+        let prefixes = Vec::from_iter(kept_prefixes.iter().map(|prefix| format!("{prefix:?}"))).join(", ");
         let oldest_revision = client.admin().compact(revision).await?;
         match format {
-            Format::Json => output::print_json(&CompactResponse { oldest_revision, kept_prefixes: Vec::new() })?,
+            Format::Json => output::print_json(&CompactResponse { oldest_revision, kept_prefixes })?,
             Format::Plain => output::print_line(&oldest_revision.to_string())?,
             Format::Table => output::print_line(&format!("the history begins at revision {oldest_revision}"))?,
+        }
+        if !prefixes.is_empty() {
+            output::print_to_stderr(&format!(
+                "Old values under {prefixes} are still readable as kept versions. To forget those of a key, run \
+                 `muster cluster purge-versions KEY`."
+            ));
         }
         Ok(())
     }

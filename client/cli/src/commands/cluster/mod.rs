@@ -6,6 +6,7 @@ mod config;
 mod finalize;
 pub(crate) mod leader;
 mod retire;
+mod versions;
 
 use clap::Subcommand;
 
@@ -21,6 +22,8 @@ pub(crate) enum Cluster {
     TransferLeader(leader::Transfer),
     Check(check::Check),
     Compact(compact::Compact),
+    KeepVersions(versions::KeepVersions),
+    PurgeVersions(versions::PurgeVersions),
     FinalizeUpgrade(finalize::FinalizeUpgrade),
     ReleaseName(registry::ReleaseName),
 }
@@ -34,6 +37,8 @@ impl Cluster {
             Self::TransferLeader(transfer) => transfer.run(&client()?, format).await,
             Self::Check(check) => check.run(connect, format).await,
             Self::Compact(compact) => compact.run(&client()?, format).await,
+            Self::KeepVersions(keep) => keep.run(connect, format).await,
+            Self::PurgeVersions(purge) => purge.run(&client()?, format).await,
             Self::FinalizeUpgrade(finalize) => finalize.run(&client()?).await,
             Self::ReleaseName(release) => release.run(connect, format).await,
         }

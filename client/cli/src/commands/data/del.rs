@@ -11,6 +11,7 @@ use muster_client::{Client, Consistency, Error};
 use uuid::Uuid;
 
 use super::list::WILDCARD_HINT;
+use super::message::{MessageArg, Written};
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
@@ -49,15 +50,18 @@ pub(crate) struct Del {
     /// Only list the keys that --prefix would delete, and fail if the delete would be refused
     #[arg(long, conflicts_with = "key")]
     dry_run: bool,
+
+    #[command(flatten)]
+    message: MessageArg,
 }
 
 impl Del {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
-        let Some(key) = self.key else {
-            return delete_prefix(connect, self.prefix, self.all, self.dry_run, format).await;
-        };
+        let Some(key) = self.key else { return delete_prefix(connect, self, format).await };
+        let client = connect.build_client()?;
+        let message = self.message.check(&client, &[Written::Key(&key)]).await?;
         // An idempotency key is cheaper than opening a session for a single write.
-        let mut delete = connect.build_client()?.delete(key).idempotency_key(Uuid::new_v4());
+        let mut delete = client.delete(key).message(message).idempotency_key(Uuid::new_v4());
         if let Some(revision) = self.if_revision {
             delete = delete.if_revision(revision);
         }
@@ -75,13 +79,8 @@ impl Del {
     }
 }
 
-async fn delete_prefix(
-    connect: &ConnectOptions,
-    prefix: Option<Key>,
-    all: bool,
-    dry_run: bool,
-    format: Format,
-) -> Result<(), Failure> {
+async fn delete_prefix(connect: &ConnectOptions, flags: Del, format: Format) -> Result<(), Failure> {
+    let Del { prefix, all, dry_run, message, .. } = flags;
     let Some(prefix) = prefix else {
         return Err(Failure::new(
             Status::Usage,
@@ -91,6 +90,7 @@ async fn delete_prefix(
     };
     all_keys::check_confirmed(prefix.as_bytes().is_empty(), all, "delete")?;
     let (client, is_pattern) = (connect.build_client()?, prefix.as_bytes().contains(&b'*'));
+    let message = message.check(&client, &[Written::Prefix(&prefix)]).await?;
     if dry_run {
         print_keys_to_delete(&client, prefix.clone(), format).await?;
         let rehearsal = batch::rehearse_operation(&client, Operation::DeletePrefix { prefix, all }).await;
@@ -101,7 +101,8 @@ async fn delete_prefix(
     if let Err(error @ Error::NoResponse { .. }) = client.admin().members().await {
         return Err(error.into());
     }
-    let done = delete.timeout(connect.timeout_or(PREFIX_TIMEOUT)).idempotency_key(Uuid::new_v4()).await?;
+    let done =
+        delete.message(message).timeout(connect.timeout_or(PREFIX_TIMEOUT)).idempotency_key(Uuid::new_v4()).await?;
     if is_pattern && done.deleted == 0 {
         output::print_to_stderr(WILDCARD_HINT);
     }

@@ -6,13 +6,13 @@ use clap::Args;
 use muster_client::api::Key;
 use muster_client::api::kv::Item;
 use muster_client::api::quantity::Span;
-use muster_client::{Client, Consistency};
+use muster_client::{Client, Consistency, Entry, Error};
 use serde::Serialize;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::commands::data::history::ReadRevisionArgs;
 use crate::commands::data::list::{Columns, print_page, to_item, warn_if_stale};
+use crate::commands::data::past::{self, AsOf, ReadRevisionArgs};
 use crate::connect::ConsistencyArgs;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
@@ -22,7 +22,7 @@ const HINT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Read a key
 ///
-/// Prints only the value, unchanged. Exits with 3 if the key is absent.
+/// Prints only the value, unchanged. Exits with 3 if the key is absent. --revision and --time also read kept versions.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster get greeting
@@ -72,18 +72,13 @@ impl Get {
                 "`get` reads one key; `muster list PREFIX` reads all keys with a prefix",
             ));
         }
-        let mut get = client.get(self.key.clone());
-        let revision = self.as_of.resolve_revision(client).await?;
-        if let Some(revision) = revision {
-            get = get.revision(revision);
-        }
-        if let Some(Span(age)) = self.max_staleness {
-            get = get.max_staleness(age);
-        }
-        if self.with_ttl {
-            get = get.with_ttl();
-        }
-        let Some(entry) = get.await? else {
+        let (revision, entry) = match (self.read(client).await, self.as_of.as_of()) {
+            (Err(error), Some(as_of)) if as_of.is_beyond_history(&error) => {
+                return self.print_kept_version(client, as_of, &error, format).await;
+            }
+            (read, _) => read?,
+        };
+        let Some(entry) = entry else {
             let key = output::escape_bytes(self.key.as_bytes());
             let hint = match revision {
                 Some(revision) => format!(" at revision {revision}"),
@@ -103,6 +98,48 @@ impl Get {
             Format::Table | Format::Plain => output::print_bytes(&entry.value)?,
         }
         Ok(())
+    }
+
+    /// Returns the revision that the flags ask for, and the key.
+    async fn read(&self, client: &Client) -> Result<(Option<u64>, Option<Entry>), Error> {
+        let mut get = client.get(self.key.clone());
+        let revision = self.as_of.resolve_revision(client).await?;
+        if let Some(revision) = revision {
+            get = get.revision(revision);
+        }
+        if let Some(Span(age)) = self.max_staleness {
+            get = get.max_staleness(age);
+        }
+        if self.with_ttl {
+            get = get.with_ttl();
+        }
+        Ok((revision, get.await?))
+    }
+
+    async fn print_kept_version(
+        &self,
+        client: &Client,
+        as_of: AsOf,
+        cause: &Error,
+        format: Format,
+    ) -> Result<(), Failure> {
+        if self.with_ttl {
+            return Err(Failure::new(Status::Failed, format!("{cause}; to read a kept version, leave out --with-ttl")));
+        }
+        let (revision, item) = past::read_kept_version(client, &self.key, as_of, cause).await?;
+        let Some(item) = item else {
+            let key = output::escape_bytes(self.key.as_bytes());
+            return Err(Failure::new(Status::NotFound, format!("key {key} not found at {as_of}")));
+        };
+        if let AsOf::Time(_) = as_of {
+            output::print_to_stderr(&format!("reading at revision {revision}"));
+        }
+        Ok(match format {
+            Format::Json => {
+                output::print_json(&EntryJson { item, node: None, revision: client.revision(), staleness_ms: None })
+            }
+            Format::Table | Format::Plain => output::print_bytes(&item.value.unwrap_or_default().0),
+        }?)
     }
 
     /// Returns the rest of the message "key KEY not found". It is empty if the key simply does not exist.

@@ -1,9 +1,9 @@
-//! `muster history`, and the `--revision` and `--time` flags for reading an earlier state.
+//! `muster history`
 
 use std::collections::VecDeque;
 use std::io;
 use std::num::NonZeroUsize;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -16,6 +16,8 @@ use muster_common::flags;
 use tokio::time::timeout;
 
 use crate::commands::backups::export::MAX_CONCURRENT;
+use crate::commands::data::message::{self, Written};
+use crate::commands::data::past::AsOf;
 use crate::commands::data::watch;
 use crate::connect::ConsistencyArgs;
 use crate::diff;
@@ -27,13 +29,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// List the changes of a key or a prefix, newest first
 ///
-/// Exits with 3 if the history has none.
+/// Beyond the history, it lists the versions that `muster cluster keep-versions` keeps. It shows only the keys that you
+/// may read, and exits with 3 if there are no changes.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster history config/mode
-  muster history --prefix config/           find the time of a mistake
-  muster history --prefix config/ --diff    who changed which lines
-  muster get config/mode --revision 41      an old value, unchanged")]
+  muster history --prefix config/ --since 1h    what has changed, and who did it
+  muster history --prefix config/ --diff        who changed which lines
+  muster get config/mode --revision 41          an old value, unchanged")]
 pub(crate) struct History {
     #[arg(value_parser = crate::key_parser(), required_unless_present = "prefix", conflicts_with = "prefix")]
     key: Option<Key>,
@@ -41,6 +44,10 @@ pub(crate) struct History {
     /// List the changes of all keys that start with this prefix
     #[arg(long, value_name = "PREFIX", value_parser = crate::key_parser())]
     prefix: Option<Key>,
+
+    /// List only the changes since an age such as 1h, or a time such as 2026-12-29T09:30:00Z
+    #[arg(long, value_name = "WHEN")]
+    since: Option<Time>,
 
     /// With --prefix: list only the newest N changes
     #[arg(long, value_name = "N", default_value = "1000", conflicts_with = "key",
@@ -55,44 +62,146 @@ pub(crate) struct History {
     pub(crate) consistency: ConsistencyArgs,
 }
 
+/// The newest changes of a prefix, and what they leave out.
+#[derive(Default)]
+struct PrefixChanges {
+    events: Vec<Event>,
+    /// Before this revision, only the keys with kept versions are covered.
+    kept_only_before: Option<u64>,
+    /// Whether the user may not read all keys.
+    is_filtered: bool,
+}
+
 impl History {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        match self.key {
-            Some(key) => print_key_history(client, &key, self.diff, format).await,
-            None => {
-                print_prefix_history(client, &self.prefix.unwrap_or_default(), self.limit.get(), self.diff, format)
-                    .await
-            }
+        match &self.key {
+            Some(key) => self.print_key_history(client, key, format).await,
+            None => self.print_prefix_history(client, &self.prefix.clone().unwrap_or_default(), format).await,
         }
+    }
+
+    async fn print_key_history(&self, client: &Client, key: &Key, format: Format) -> Result<(), Failure> {
+        let mut page = client.history_with_limit(key, None, MAX_PAGE).await?;
+        let mut printed = 0;
+        let mut is_complete = true;
+        loop {
+            // Fetch the next page first, because it has the previous value of this page's last change.
+            let next = match page.next {
+                Some(revision) => Some(client.history_with_limit(key, Some(revision), MAX_PAGE).await?),
+                None => None,
+            };
+            if self.diff {
+                fill_in_previous_values(&mut page.events, next.as_ref().and_then(|next| next.events.first()));
+            }
+            let is_cut = self.drop_older_events(&mut page.events);
+            is_complete = is_cut || page.events.last().map_or(is_complete, |oldest| oldest.item.version == 1);
+            if format != Format::Table || self.diff {
+                page.events.iter().try_for_each(|event| print_change(event, format))?;
+            } else if !page.events.is_empty() {
+                let without_key = |[revision, time, kind, author, _, value, message]: [Cell; 7]| {
+                    [revision, time, kind, author, value, message]
+                };
+                let rows: Vec<_> = page.events.iter().map(event_row).map(without_key).collect();
+                let heading = ["REVISION", "TIME", "CHANGE", "AUTHOR", "VALUE", message_heading(&page.events)];
+                output::print_table(heading, &rows, printed == 0)?;
+            }
+            printed += page.events.len();
+            let Some(next) = next.filter(|_| !is_cut) else { break };
+            page = next;
+        }
+        if !is_complete {
+            print_limit_of_history(client, Written::Key(key), "Older changes are no longer known.").await;
+        }
+        if printed == 0 {
+            return Err(self.no_changes(&format!("key {}", output::escape_bytes(key.as_bytes()))));
+        }
+        Ok(())
+    }
+
+    async fn print_prefix_history(&self, client: &Client, prefix: &Key, format: Format) -> Result<(), Failure> {
+        // One more change tells whether any are left out.
+        let wanted = self.limit.get().saturating_add(1);
+        let PrefixChanges { mut events, kept_only_before, is_filtered } =
+            match self.fetch_newest_events(client, prefix, wanted).await {
+                Err(error) if error.code() == Some(ErrorCode::NotFound) => {
+                    let mut events = replay_newest_events(client, prefix, wanted, self.diff).await?;
+                    self.drop_older_events(&mut events);
+                    PrefixChanges { events, ..PrefixChanges::default() }
+                }
+                fetched => fetched?,
+            };
+        let has_more = events.len() == wanted;
+        events.truncate(self.limit.get());
+        if format != Format::Table || self.diff {
+            events.iter().try_for_each(|event| print_change(event, format))?;
+        } else if !events.is_empty() {
+            let heading = ["REVISION", "TIME", "CHANGE", "AUTHOR", "KEY", "VALUE", message_heading(&events)];
+            output::print_table(heading, &Vec::from_iter(events.iter().map(event_row)), true)?;
+        }
+        if has_more {
+            output::print_to_stderr("older changes are left out; raise --limit to see them");
+        }
+        // The limit may have ended the list within the history. An empty store is at revision 1.
+        let reaches = |start: u64| !has_more || events.last().is_some_and(|oldest| oldest.revision() < start);
+        if let Some(start) = kept_only_before.filter(|start| *start > 2 && reaches(*start)) {
+            let note = format!("Before revision {start}, this covers only the keys that have kept versions.");
+            print_limit_of_history(client, Written::Prefix(prefix), &note).await;
+        }
+        if is_filtered {
+            output::print_to_stderr("This covers only the keys that you may read.");
+        }
+        if events.is_empty() { Err(self.no_changes("keys with this prefix")) } else { Ok(()) }
+    }
+
+    /// Returns the last `limit` events of a prefix, newest first.
+    async fn fetch_newest_events(&self, client: &Client, prefix: &Key, limit: usize) -> Result<PrefixChanges, Error> {
+        let mut request = client.prefix_history(prefix);
+        if let Some(since) = self.since {
+            request = request.since(since);
+        }
+        if self.diff {
+            request = request.previous();
+        }
+        let mut changes = PrefixChanges::default();
+        loop {
+            let page = match request.clone().limit(MAX_PAGE.min(limit - changes.events.len())).await {
+                Err(Error::Compacted { oldest }) => {
+                    output::print_to_stderr(&format!("the changes before revision {oldest} were compacted meanwhile"));
+                    return Ok(changes);
+                }
+                page => page?,
+            };
+            changes.events.extend(page.events);
+            changes.kept_only_before = changes.kept_only_before.max(page.kept_only_before);
+            changes.is_filtered |= page.filtered;
+            let Some(next) = page.next.filter(|_| changes.events.len() < limit) else { return Ok(changes) };
+            request = request.before(next);
+        }
+    }
+
+    /// Cuts `events`, which are newest first, at the first one before `--since`. Returns whether there was one. A change
+    /// whose time is unknown may be recent, so it stays.
+    fn drop_older_events(&self, events: &mut Vec<Event>) -> bool {
+        let Some(since) = self.since else { return false };
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let second = |event: &Event| Some(event.time.as_ref()?.parse::<Time>().ok()?.second(now));
+        let first_older = events.iter().position(|event| second(event).is_some_and(|it| it < since.second(now)));
+        first_older.inspect(|index| events.truncate(*index)).is_some()
+    }
+
+    fn no_changes(&self, keys: &str) -> Failure {
+        let period = self.since.map(|since| format!(" since {}", AsOf::Time(since))).unwrap_or_default();
+        Failure::new(Status::NotFound, format!("no changes of {keys} found in the history{period}"))
     }
 }
 
-async fn print_key_history(client: &Client, key: &Key, as_diff: bool, format: Format) -> Result<(), Failure> {
-    let mut page = client.history_with_limit(key, None, MAX_PAGE).await?;
-    if page.events.is_empty() {
-        let key = output::escape_bytes(key.as_bytes());
-        return Err(Failure::new(Status::NotFound, format!("no changes of key {key} found in the history")));
-    }
-    let mut is_first = true;
-    loop {
-        // Fetch the next page first, because it has the previous value of this page's last change.
-        let next = match page.next {
-            Some(revision) => Some(client.history_with_limit(key, Some(revision), MAX_PAGE).await?),
-            None => None,
-        };
-        if as_diff {
-            fill_in_previous_values(&mut page.events, next.as_ref().and_then(|next| next.events.first()));
+/// Prints `note`, with the command that adds a rule if these keys have none.
+async fn print_limit_of_history(client: &Client, keys: Written<'_>, note: &str) {
+    match message::fetch_rules(client).await {
+        Ok(rules) if !rules.upgrade_pending && !keys.is_kept(&rules) => {
+            output::print_to_stderr(&format!("{note} {}", keys.suggest_rule()));
         }
-        if format == Format::Table && !as_diff {
-            let without_key =
-                |[revision, time, kind, author, _, value]: [Cell; 6]| [revision, time, kind, author, value];
-            let rows: Vec<_> = page.events.iter().map(event_row).map(without_key).collect();
-            output::print_table(["REVISION", "TIME", "CHANGE", "AUTHOR", "VALUE"], &rows, is_first)?;
-        } else {
-            page.events.iter().try_for_each(|event| print_change(event, format))?;
-        }
-        let Some(next) = next else { return Ok(()) };
-        (page, is_first) = (next, false);
+        _ => output::print_to_stderr(note),
     }
 }
 
@@ -105,63 +214,7 @@ fn fill_in_previous_values(events: &mut [Event], older: Option<&Event>) {
     }
 }
 
-async fn print_prefix_history(
-    client: &Client,
-    prefix: &Key,
-    limit: usize,
-    as_diff: bool,
-    format: Format,
-) -> Result<(), Failure> {
-    // One more change tells whether any are left out.
-    let wanted = limit.saturating_add(1);
-    let mut events = match fetch_newest_events(client, prefix, wanted, as_diff).await {
-        Err(error) if error.code() == Some(ErrorCode::NotFound) => {
-            replay_newest_events(client, prefix, wanted, as_diff).await?
-        }
-        fetched => fetched?,
-    };
-    if events.is_empty() {
-        return Err(Failure::new(Status::NotFound, "no changes of keys with this prefix found in the history"));
-    }
-    let has_more = events.len() > limit;
-    events.truncate(limit);
-    if format == Format::Table && !as_diff {
-        output::print_table(
-            ["REVISION", "TIME", "CHANGE", "AUTHOR", "KEY", "VALUE"],
-            &events.iter().map(event_row).collect::<Vec<_>>(),
-            true,
-        )?;
-    } else {
-        events.iter().try_for_each(|event| print_change(event, format))?;
-    }
-    if has_more {
-        output::print_to_stderr("older changes are left out; raise --limit to see them");
-    }
-    Ok(())
-}
-
-/// Returns the last `limit` events of a prefix, newest first.
-async fn fetch_newest_events(client: &Client, prefix: &Key, limit: usize, previous: bool) -> Result<Vec<Event>, Error> {
-    let mut events = Vec::new();
-    let mut before = None;
-    loop {
-        let page_limit = MAX_PAGE.min(limit - events.len());
-        let page = match client.prefix_history(prefix, before.as_deref(), page_limit, previous).await {
-            Err(Error::Compacted { oldest }) => {
-                output::print_to_stderr(&format!("the changes before revision {oldest} were compacted meanwhile"));
-                return Ok(events);
-            }
-            page => page?,
-        };
-        events.extend(page.events);
-        before = page.next;
-        if before.is_none() || events.len() >= limit {
-            return Ok(events);
-        }
-    }
-}
-
-/// Like [`fetch_newest_events`], for nodes of release 5.0. They can only replay the whole history to a watch.
+/// Returns the last `limit` events of a prefix, newest first, for nodes of release 5.0. They can only replay the whole history to a watch.
 async fn replay_newest_events(
     client: &Client,
     prefix: &Key,
@@ -213,12 +266,15 @@ async fn watch_retained_history(watch: &WatchBuilder, mut from: u64) -> Result<W
 /// Prints a change as a diff, or else in a format for scripts.
 fn print_change(event: &Event, format: Format) -> io::Result<()> {
     if format != Format::Table {
-        return watch::print_event(event, format);
+        return watch::print_event(event, false, format);
     }
     let [time, author] =
         [&event.time, &event.author].map(|it| output::escape_control_chars(it.as_deref().unwrap_or("-")));
     let (kind, key) = (watch::event_kind_name(event), output::escape_bytes(event.item.key.as_bytes()));
     diff::print_heading(&format!("revision {}  {time}  {author}  {kind} {key}", event.revision()))?;
+    if let Some(message) = &event.message {
+        diff::print_heading(&format!("message: {}", output::escape_control_chars(message)))?;
+    }
     let previous = event.previous.as_ref().and_then(|previous| previous.value.as_ref());
     if previous.is_none() && event.item.version != 1 {
         output::print_line("  the previous value is no longer in the history")?;
@@ -226,7 +282,7 @@ fn print_change(event: &Event, format: Format) -> io::Result<()> {
     diff::print_diff(previous.map_or(&[], |value| &value.0), event.value().unwrap_or_default())
 }
 
-fn event_row(event: &Event) -> [Cell; 6] {
+fn event_row(event: &Event) -> [Cell; 7] {
     [
         event.revision().to_string().into(),
         event.time.as_deref().unwrap_or("-").into(),
@@ -234,29 +290,11 @@ fn event_row(event: &Event) -> [Cell; 6] {
         output::escape_control_chars(event.author.as_deref().unwrap_or("-")).into(),
         output::escape_bytes(event.item.key.as_bytes()).into(),
         output::format_value_preview(event.value().unwrap_or_default()).into(),
+        event.message.as_deref().unwrap_or_default().into(),
     ]
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct ReadRevisionArgs {
-    /// Read the state at this revision
-    #[arg(long, value_name = "REVISION")]
-    revision: Option<u64>,
-
-    /// Read the state at this time: an age such as 10m, or a time such as 2026-12-29T09:30:00Z
-    #[arg(long, conflicts_with = "revision")]
-    time: Option<Time>,
-}
-
-impl ReadRevisionArgs {
-    /// Returns the revision to read, or `None` for the latest. With `--time`, also prints the revision to standard
-    /// error.
-    pub(crate) async fn resolve_revision(&self, client: &Client) -> Result<Option<u64>, Failure> {
-        if self.time.is_none() {
-            return Ok(self.revision);
-        }
-        let revision = client.revision_at(self.time).await?;
-        output::print_to_stderr(&format!("reading at revision {revision}"));
-        Ok(Some(revision))
-    }
+/// Most keys have no messages, and then their column has no heading either.
+fn message_heading(events: &[Event]) -> &'static str {
+    if events.iter().any(|event| event.message.is_some()) { "MESSAGE" } else { "" }
 }

@@ -5,6 +5,7 @@ use muster_client::api::quantity::Span;
 use muster_client::{Client, Key};
 use uuid::Uuid;
 
+use super::message::{MessageArg, Written};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -27,11 +28,15 @@ pub(crate) struct Increment {
     /// Delete the key after this time, such as 30s, unless it already has a TTL or a lease
     #[arg(long, value_name = "DURATION")]
     ttl: Option<Span>,
+
+    #[command(flatten)]
+    message: MessageArg,
 }
 
 impl Increment {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        let mut increment = client.increment(&self.key, self.by).idempotency_key(Uuid::new_v4());
+        let message = self.message.check(client, &[Written::Key(&self.key)]).await?;
+        let mut increment = client.increment(&self.key, self.by).message(message).idempotency_key(Uuid::new_v4());
         if let Some(Span(ttl)) = self.ttl {
             increment = increment.ttl(ttl);
         }

@@ -9,7 +9,7 @@ use muster_client::{Client, Consistency, Entry, ReadInfo};
 use muster_common::flags::parse_positive_count;
 use serde::Serialize;
 
-use crate::commands::data::history::ReadRevisionArgs;
+use crate::commands::data::past::ReadRevisionArgs;
 use crate::connect::ConsistencyArgs;
 use crate::failure::Failure;
 use crate::output::{self, Cell, Format};

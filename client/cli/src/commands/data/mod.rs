@@ -5,6 +5,8 @@ pub(crate) mod get;
 pub(crate) mod history;
 pub(crate) mod increment;
 pub(crate) mod list;
+pub(crate) mod message;
+pub(crate) mod past;
 pub(crate) mod put;
 pub(crate) mod revert;
 pub(crate) mod ring;

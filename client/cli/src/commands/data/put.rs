@@ -12,6 +12,7 @@ use muster_client::api::quantity::Span;
 use muster_common::text;
 use uuid::Uuid;
 
+use super::message::{MessageArg, Written};
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
@@ -25,6 +26,7 @@ use crate::output::{self, Format};
   tar c . | muster put backup.tar -
   muster put marker ''                    an empty value
   muster put config/mode green --if-revision 41
+  muster put flags/dark on -m 'for the launch'
   muster put owner me --if-absent
   muster put sessions/41 alice --ttl 30m
   muster put options -- --verbose         a value that begins with a hyphen
@@ -66,13 +68,22 @@ pub(crate) struct Put {
     /// The value's media type, such as application/json. Readers receive it as the Content-Type
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
+
+    #[command(flatten)]
+    message: MessageArg,
 }
 
 impl Put {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let value = read_value_from_arg_or_stdin(self.value, "muster put")?;
+        let message = self.message.check(client, &[Written::Key(&self.key)]).await?;
+        if !message.is_empty() && (self.ttl.is_some() || self.lease.is_some()) {
+            output::print_to_stderr(
+                "With a TTL or a lease, the message is kept only if the key has kept versions already.",
+            );
+        }
         // An idempotency key is cheaper than opening a session for a single write.
-        let mut put = client.put(self.key, value).idempotency_key(Uuid::new_v4());
+        let mut put = client.put(self.key, value).message(message).idempotency_key(Uuid::new_v4());
         if let Some(revision) = self.if_revision {
             put = put.if_revision(revision);
         }

@@ -5,10 +5,11 @@ use std::io::{self, IsTerminal, Write};
 use clap::Args;
 use muster_client::Client;
 use muster_client::api::kv::Item;
-use muster_client::api::txn::OperationResult;
+use muster_client::api::txn::{self, Operation, OperationResult};
 use muster_common::text;
 use uuid::Uuid;
 
+use super::message::{MessageArg, Written};
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
@@ -30,7 +31,10 @@ const MAX_JSON_BYTES: u64 = text::MAX_CONTENT_BYTES / 2 * 3;
 A condition has "key" or "prefix", and one of "exists", "modify_revision", "create_revision",
 "version", "lease", "text" and "base64". "is" may be equal, not_equal, less or greater.
 The operations are "put", "increment", "delete", "delete_prefix", "get" and "list"."#)]
-pub(crate) struct Txn {}
+pub(crate) struct Txn {
+    #[command(flatten)]
+    message: MessageArg,
+}
 
 impl Txn {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
@@ -39,9 +43,12 @@ impl Txn {
         }
         let invalid = |error| Failure::new(Status::Usage, format!("invalid transaction on standard input: {error}"));
         let json = text::read(io::stdin(), MAX_JSON_BYTES).map_err(|error| invalid(error.to_string()))?;
-        let txn = serde_json::from_str(&json).map_err(|error| invalid(format!("{:.300}", error.to_string())))?;
+        let txn: txn::Txn =
+            serde_json::from_str(&json).map_err(|error| invalid(format!("{:.300}", error.to_string())))?;
+        let written = Vec::from_iter(txn.then.iter().chain(&txn.otherwise).filter_map(written_by));
+        let message = self.message.check(client, &written).await?;
         // An idempotency key is cheaper than opening a session for a single write.
-        let done = client.txn().extend(txn).idempotency_key(Uuid::new_v4()).await?;
+        let done = client.txn().extend(txn).message(message).idempotency_key(Uuid::new_v4()).await?;
         if format == Format::Json {
             output::print_json(&done)?;
         } else {
@@ -58,6 +65,16 @@ impl Txn {
                 .try_for_each(|line| output::print_line(&line))?;
         }
         if done.succeeded { Ok(()) } else { Err(Failure::new(Status::ConditionNotMet, "")) }
+    }
+}
+
+fn written_by(operation: &Operation) -> Option<Written<'_>> {
+    match operation {
+        Operation::Put(txn::Put { key, .. })
+        | Operation::Increment(txn::Increment { key, .. })
+        | Operation::Delete { key } => Some(Written::Key(key)),
+        Operation::DeletePrefix { prefix, .. } => Some(Written::Prefix(prefix)),
+        Operation::Get { .. } | Operation::List(_) => None,
     }
 }
 

@@ -34,7 +34,8 @@ type Events = BoxStream<'static, Result<Event, Error>>;
 The command runs for one change at a time. It gets the new value on standard input, and the
 variables MUSTER_WATCH_TYPE (put or delete), MUSTER_WATCH_KEY, MUSTER_WATCH_REVISION and
 MUSTER_WATCH_EXPIRED (true if the key's lease or TTL expired, or false). If it fails, the watch
-ends with its exit status. A zero byte in a key is written as \\0.")]
+ends with its exit status. A zero byte in a key is written as \\0. With --authors, it also gets
+MUSTER_WATCH_AUTHOR, MUSTER_WATCH_TIME and MUSTER_WATCH_MESSAGE, which are empty if unknown.")]
 pub(crate) struct Watch {
     #[arg(value_parser = crate::key_parser(), conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<Key>,
@@ -63,6 +64,10 @@ pub(crate) struct Watch {
     #[arg(long, conflicts_with = "command")]
     previous: bool,
 
+    /// Also print the time, the author and the kept message of each change, except for the keys of --initial
+    #[arg(long)]
+    authors: bool,
+
     #[command(flatten)]
     pub(crate) consistency: ConsistencyArgs,
 
@@ -86,7 +91,7 @@ impl Watch {
         if self.command.is_empty() {
             let print = async {
                 while let Some(event) = self.next_event(client, &mut events).await? {
-                    print_event(&event, format)?;
+                    print_event(&event, self.authors, format)?;
                 }
                 Ok(())
             };
@@ -119,6 +124,9 @@ impl Watch {
         };
         if self.previous {
             watch = watch.previous();
+        }
+        if self.authors {
+            watch = watch.authors();
         }
         if let Some(revision) = start_revision {
             watch = watch.start_revision(revision);
@@ -182,6 +190,10 @@ impl Watch {
             command.stdin(Stdio::piped()).env("MUSTER_WATCH_TYPE", event_kind_name(event));
             command.env("MUSTER_WATCH_KEY", OsStr::from_bytes(&key)).env("MUSTER_WATCH_REVISION", revision.to_string());
             command.env("MUSTER_WATCH_EXPIRED", event.expired.to_string());
+            if self.authors {
+                let names = ["MUSTER_WATCH_TIME", "MUSTER_WATCH_AUTHOR", "MUSTER_WATCH_MESSAGE"];
+                command.envs(names.into_iter().zip(attribution(event)));
+            }
         });
         let mut running = started.map_err(|error| Failure::new(Status::SpawnFailed, format!("{error}\n{resume}")))?;
         let input = running.child.stdin.take().map(tokio::process::ChildStdin::from_std).transpose()?;
@@ -212,18 +224,25 @@ pub(crate) fn event_kind_name(event: &Event) -> &'static str {
     }
 }
 
-/// Prints an event on one line.
-pub(crate) fn print_event(event: &Event, format: Format) -> io::Result<()> {
+/// Returns the time, the author and the message of a change. Each is empty if it is unknown.
+fn attribution(event: &Event) -> [&str; 3] {
+    [&event.time, &event.author, &event.message].map(|field| field.as_deref().unwrap_or_default())
+}
+
+/// Prints an event on one line. JSON has the author even without `shows_author`.
+pub(crate) fn print_event(event: &Event, shows_author: bool, format: Format) -> io::Result<()> {
     let revision = event.revision();
     let kind = event_kind_name(event);
     let key = output::escape_bytes(event.item.key.as_bytes());
     let previous = event.previous.as_ref().and_then(|previous| previous.value.as_ref()).map(|value| &value.0[..]);
+    let attribution = shows_author.then(|| attribution(event).map(output::escape_control_chars));
     match format {
         Format::Json => output::print_json(event),
         Format::Plain => {
             let value = output::escape_bytes(event.value().unwrap_or_default());
             let previous = previous.map(output::escape_bytes);
-            let cells = [revision.to_string(), kind.to_owned(), key, value].into_iter().chain(previous);
+            let cells = [revision.to_string(), kind.to_owned(), key, value].into_iter();
+            let cells = cells.chain(attribution.into_iter().flatten()).chain(previous);
             output::print_line(&cells.collect::<Vec<_>>().join("\t"))
         }
         Format::Table => {
@@ -232,7 +251,12 @@ pub(crate) fn print_event(event: &Event, format: Format) -> io::Result<()> {
             let previous =
                 previous.map(|value| format!(" (was {})", output::format_value_preview(value))).unwrap_or_default();
             let expired = if event.expired { " (expired)" } else { "" };
-            output::print_line(&format!("{revision}  {kind:<6}  {key}{value}{expired}{previous}"))
+            let by = match attribution.filter(|_| event.author.is_some()) {
+                Some([time, author, message]) if message.is_empty() => format!("  by {author} at {time}"),
+                Some([time, author, message]) => format!("  by {author} at {time}: {message}"),
+                None => String::new(),
+            };
+            output::print_line(&format!("{revision}  {kind:<6}  {key}{value}{expired}{previous}{by}"))
         }
     }
 }

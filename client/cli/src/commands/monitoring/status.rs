@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use muster_client::api::cluster::{Disk, Link, Member, MemberState, Members, Replica, Role, Status as NodeStatus};
 use muster_client::api::health::MemberHealth;
+use muster_client::api::time::Time;
 use muster_doctor::views::{self, NodeView, current_members, nodes_reachable_only_via_peers};
 
 use super::{du, events, locks, members, ready, registry, top};
@@ -145,6 +146,9 @@ fn print_overview(members: &Members, views: &[NodeView], answered: &[&NodeStatus
             output::print_line(&zones)?;
         }
     }
+    if let Some(until) = answered.iter().filter_map(|status| status.retention_paused_until_ms).max() {
+        output::print_line(&format_retention_pause(until))?;
+    }
     let last = answered.iter().map(|status| status.last_log_index).max().unwrap_or_default();
     let shown: Vec<&Member> = current_members(&members.members).collect();
     let elsewhere = nodes_reachable_only_via_peers(views);
@@ -209,6 +213,10 @@ fn format_cluster_summary(members: &Members, answered: &[&NodeStatus]) -> String
         Some(_) => format!("{leader}; {voters}, {} tolerated now", format_failure_count(best.failures_tolerated)),
         None => format!("{leader}; {voters}"),
     }
+}
+
+fn format_retention_pause(until_ms: u64) -> String {
+    format!("a revert has suspended history-keep until {}", Time::At(until_ms / 1_000))
 }
 
 fn format_member_health(health: &MemberHealth) -> String {
@@ -300,7 +308,7 @@ fn print_node_details(status: &NodeStatus, members: &[Member], format: Format) -
         0 => String::new(),
         bytes => format!(", ring {}", output::format_size(bytes)),
     };
-    let facts = [
+    let mut facts = vec![
         ("name", status.name.clone()),
         ("id", status.id.to_string()),
         ("version", status.version.clone()),
@@ -345,6 +353,7 @@ fn print_node_details(status: &NodeStatus, members: &[Member], format: Format) -
             ),
         ),
     ];
+    facts.extend(status.retention_paused_until_ms.map(|until| ("history", format_retention_pause(until))));
     if format == Format::Plain {
         return Ok(facts
             .into_iter()

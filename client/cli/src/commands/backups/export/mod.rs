@@ -17,7 +17,7 @@ use muster_client::api::users::KeyspaceKind;
 use muster_client::{Client, Consistency, Entry, Error, RingEntry};
 use muster_common::progress::Progress;
 
-use crate::commands::data::history::ReadRevisionArgs;
+use crate::commands::data::past::ReadRevisionArgs;
 use crate::failure::{Failure, Status};
 use crate::output;
 

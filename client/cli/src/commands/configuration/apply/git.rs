@@ -46,7 +46,7 @@ impl IgnoredFiles {
     }
 
     fn load(&mut self, directory: &Path) -> io::Result<()> {
-        let tracked = run_git(directory, &["ls-files", "-z", "-t"])?.stdout;
+        let tracked = ask_about_ignored(directory, &["ls-files", "-z", "-t"])?.stdout;
         let skipped = tracked.split(|byte| *byte == 0).filter_map(|line| line.strip_prefix(b"S "));
         self.sparse.extend(skipped.map(|name| directory.join(OsStr::from_bytes(name))).filter(|path| !path.exists()));
 
@@ -63,35 +63,45 @@ impl IgnoredFiles {
 }
 
 fn list_ignored(directory: &Path, flag: &str) -> io::Result<Vec<PathBuf>> {
-    let listed = run_git(directory, &["ls-files", "-z", "--others", "--ignored", "--exclude-standard", flag])?.stdout;
+    let listed =
+        ask_about_ignored(directory, &["ls-files", "-z", "--others", "--ignored", "--exclude-standard", flag])?.stdout;
     let names = listed.split(|byte| *byte == 0).filter(|name| !name.is_empty());
     // Drop the final slash, with which a directory would match the pattern `directory/*`.
     Ok(names.map(|name| directory.join(OsStr::from_bytes(name)).components().collect()).collect())
 }
 
 fn is_ignored(checkout: &Path, path: &Path) -> io::Result<bool> {
-    Ok(run_git(checkout, &["check-ignore".as_ref(), path.as_os_str()])?.status.success())
+    Ok(ask_about_ignored(checkout, &["check-ignore".as_ref(), path.as_os_str()])?.status.success())
 }
 
 /// In a submodule or a linked work tree, `.git` is a file.
-fn is_checkout(directory: &Path) -> bool {
+pub(super) fn is_checkout(directory: &Path) -> bool {
     directory.join(".git").is_file() || directory.join(".git/HEAD").exists()
 }
 
-/// Fails unless Git gives a result, because a guess could publish a password.
-fn run_git(directory: &Path, arguments: &[impl AsRef<OsStr>]) -> io::Result<Output> {
+/// Fails unless Git gives a result.
+pub(super) fn run_git(directory: &Path, arguments: &[impl AsRef<OsStr>]) -> io::Result<Output> {
     let mut git = Command::new("git");
     // A checkout's own settings must not start a program.
     git.current_dir(directory).args(["-c", "core.fsmonitor="]).args(arguments);
     // In a hook, these variables point to the hook's repository.
     git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
+    // A partial clone would fetch missing objects, through a program of its choice.
+    git.env("GIT_NO_LAZY_FETCH", "1");
     let cause = match git.output() {
-        // `check-ignore` says no with a silent status 1.
+        // `check-ignore` and `config` say no with a silent status 1.
         Ok(output) if output.status.success() || output.status.code() == Some(1) && output.stderr.is_empty() => {
             return Ok(output);
         }
         Ok(output) => String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned(),
         Err(error) => format!("failed to start git: {error}"),
     };
-    Err(io::Error::other(format!("cannot tell which files Git ignores ({cause}); --include-ignored applies all files")))
+    Err(io::Error::other(cause))
+}
+
+/// Like [`run_git`], for a question about ignored files. A guess could publish a password.
+fn ask_about_ignored(directory: &Path, arguments: &[impl AsRef<OsStr>]) -> io::Result<Output> {
+    run_git(directory, arguments).map_err(|cause| {
+        io::Error::other(format!("cannot tell which files Git ignores ({cause}); --include-ignored applies all files"))
+    })
 }

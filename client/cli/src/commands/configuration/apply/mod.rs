@@ -7,6 +7,8 @@
 //! - If those conditions are too many or too costly, or keep failing because of keys that do not matter, such as keys with
 //!   a lease, the command takes [a lock](lock). That excludes other applies. It then checks the result, for other writers.
 
+mod authors;
+mod commit;
 mod git;
 pub(crate) mod lock;
 mod source;
@@ -17,8 +19,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use muster_client::api::kv::{Value, text_or_base64};
+use muster_client::api::kv::Value;
 use muster_client::api::txn::{Condition, DEFAULT_MAX_OPERATIONS, Put, Relation};
+use muster_client::api::watch::Event;
 use muster_client::api::{ErrorCode, Key};
 use muster_client::{Client, Entry, Error};
 use serde_json::json;
@@ -27,9 +30,9 @@ use self::lock::PrefixLock;
 use self::source::{Filter, Source};
 use super::{PrefixContents, directory_prefix_parser};
 use crate::batch::{self, KeyWrite};
-use crate::commands::data::revert::Action;
+use crate::commands::data::message::{self, MessageArg, Written};
 use crate::connect::ConnectOptions;
-use crate::diff;
+use crate::diff::{self, Action};
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
@@ -39,6 +42,8 @@ const ATTEMPTS_WITH_LOCK: u32 = 6;
 /// How long the holder of the lock gets for its commit, on top of its read. The wait doubles with each attempt, so that slow
 /// applies do not keep taking the lock from each other.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most conditions that every node takes by default, also in release 5.0.
+const PORTABLE_MAX_CONDITIONS: usize = 128;
 
 /// Make a prefix match a directory
 ///
@@ -46,6 +51,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// the changed keys, and writes them in one transaction, so readers see all of the change or none. It fails if another
 /// client makes a conflicting change meanwhile; status 4 means that nothing was written. It never touches keys with a
 /// lease or a TTL, and leaves out their files.
+///
+/// It names the other users whose changes it overwrites. In a Git checkout, the commit's id and subject are the default
+/// message, if a rule keeps versions under the prefix.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster apply config/ shop/
@@ -71,6 +79,9 @@ pub(crate) struct Apply {
     #[command(flatten)]
     filter: Filter,
 
+    #[command(flatten)]
+    message: MessageArg,
+
     /// Write nothing. Exit with 4 if there is something to change, or with 1 if the change is too large for the cluster
     #[arg(long)]
     check: bool,
@@ -94,6 +105,7 @@ struct Plan {
     changes: Vec<Change>,
     /// How long the first read of the prefix took.
     read_time: Duration,
+    message: String,
 }
 
 /// The result of a commit.
@@ -110,6 +122,7 @@ impl Apply {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         let client = &connect.build_client()?;
         let mut source = Source::read(&self.directory, &self.filter, self.prune_empty)?;
+        let given_message = self.message.check(client, &[Written::Prefix(&self.prefix)]).await?;
         let began = Instant::now();
         let stored = PrefixContents::fetch(client, &self.prefix).await?;
         let read_time = began.elapsed();
@@ -118,23 +131,47 @@ impl Apply {
         self.check_kept_keys_fit(&source, &stored)?;
         let changes = self.plan(&source, &stored);
         let kept = if self.prune { 0 } else { source.prunable_keys(&stored).count() };
-        let shows_values = self.diff || format == Format::Table && io::stdout().is_terminal();
-        print_changes(&changes, kept, shows_values, format)
+        let (overwritten, default_message) =
+            tokio::join!(find_overwritten(client, &changes, &stored), self.default_message(client, &source, &changes));
+        print_changes(&changes, &overwritten, kept, diff::shows_values(self.diff, format), format)
             // Don't take a closed pipe for success, because nothing has been written yet.
             .map_err(|error| Failure::new(Status::Failed, format!("failed to write to standard output: {error}")))?;
         if changes.is_empty() {
             return Ok(());
         }
+        overwritten.iter().flatten().for_each(|change| output::print_to_stderr(&authors::describe(change, self.check)));
         if self.check {
             return Err(rehearse(client, &changes).await);
         }
-        let mut plan = Plan { source, stored, changes, read_time };
+        let message = default_message.unwrap_or_else(|| given_message.to_owned());
+        let mut plan = Plan { source, stored, changes, read_time, message };
         let Commit::Written { revision, was_locked } = self.commit(client, &mut plan).await? else { return Ok(()) };
         let printed = self.print_undo(connect, client, &plan.stored, revision, format);
         if was_locked {
             self.verify(client, &mut plan.source, revision).await?;
         }
         Ok(printed?)
+    }
+
+    /// Returns the message from Git, unless the user has given one or no rule would keep it. The apply does not depend on it.
+    async fn default_message(&self, client: &Client, source: &Source, changes: &[Change]) -> Option<String> {
+        if self.message.is_given() || self.check || changes.is_empty() {
+            return None;
+        }
+        let describe = async {
+            let rules = message::fetch_rules(client).await.map_err(io::Error::other)?;
+            if rules.overlaps(&self.prefix) {
+                return commit::describe(&self.directory, source);
+            }
+            if !rules.upgrade_pending && io::stderr().is_terminal() {
+                let advice = Written::Prefix(&self.prefix).suggest_rule();
+                output::print_to_stderr(&format!("The undo works only while the history lasts. {advice}"));
+            }
+            Ok(None)
+        };
+        let warn =
+            |error: &io::Error| output::print_to_stderr(&format!("this change gets no message from Git: {error}"));
+        describe.await.inspect_err(warn).ok()?
     }
 
     /// Returns the changes to make, in the order of the keys.
@@ -193,7 +230,7 @@ impl Apply {
         // The condition on the prefix misses only deletes. Deleting a key that this transaction writes leaves no mix, so
         // those keys are guarded only as far as that cannot exceed the node's limit.
         conditions.extend(plan.unchanged_file_conditions());
-        let room = plan.changes.len().max(batch::MAX_WRITES).saturating_sub(conditions.len());
+        let room = plan.changes.len().max(PORTABLE_MAX_CONDITIONS).saturating_sub(conditions.len());
         let existing = plan.changes.iter().filter(|change| change.current.is_some());
         conditions.extend(existing.take(room).map(Change::condition));
         (!plan.stored.is_locked).then_some(conditions)
@@ -311,7 +348,8 @@ impl Apply {
 impl Plan {
     /// Sends the changes, and returns their revision, or `None` if a condition does not hold.
     async fn send(&self, client: &Client, conditions: Vec<Condition>) -> Result<Option<u64>, Error> {
-        let response = batch::send_as_transaction(client, &to_writes(&self.changes), conditions).await?;
+        let response =
+            batch::build_transaction(client, &to_writes(&self.changes), conditions).message(&self.message).await?;
         Ok(response.succeeded.then_some(response.revision))
     }
 
@@ -368,24 +406,37 @@ fn conflict() -> Failure {
     Failure::new(Status::ConditionNotMet, "another client has changed the prefix meanwhile; nothing was changed")
 }
 
-/// Converts a value to `{"text": …}` or `{"base64": …}`.
-fn value_to_json(value: Option<&Bytes>) -> serde_json::Result<serde_json::Value> {
-    value.map_or(Ok(serde_json::Value::Null), |value| {
-        text_or_base64::serialize(&Some(Value(value.clone())), serde_json::value::Serializer)
-    })
+/// Returns the change by another user that each of `changes` overwrites. Git is the source of truth, so nothing here
+/// stops the apply.
+async fn find_overwritten(client: &Client, changes: &[Change], stored: &PrefixContents) -> Vec<Option<Event>> {
+    if changes.is_empty() {
+        return Vec::new();
+    }
+    let found =
+        authors::find_changes_by_others(client, changes.iter().map(|change| &change.key), stored.revision).await;
+    let warn = |error: &Error| output::print_to_stderr(&format!("cannot tell whose changes this overwrites: {error}"));
+    found.inspect_err(warn).unwrap_or_default()
 }
 
 /// `kept` is the number of keys that only `--prune` would delete.
-fn print_changes(changes: &[Change], kept: usize, shows_values: bool, format: Format) -> io::Result<()> {
-    for change in changes {
+fn print_changes(
+    changes: &[Change],
+    overwritten: &[Option<Event>],
+    kept: usize,
+    shows_values: bool,
+    format: Format,
+) -> io::Result<()> {
+    for (index, change) in changes.iter().enumerate() {
         let (verb, key) = (change.action().verb(), output::escape_bytes(change.key.as_bytes()));
         let (old, new) = (change.current.as_ref().map(|current| &current.value), change.wanted.as_ref());
+        let mut object = json!({ "key": change.key, "action": verb });
+        if let Some(Some(it)) = overwritten.get(index) {
+            object["overwrites"] =
+                json!({ "author": it.author, "revision": it.revision(), "time": it.time, "message": it.message });
+        }
         match format {
-            Format::Json if shows_values => {
-                let (old, new) = (value_to_json(old)?, value_to_json(new)?);
-                output::print_json(&json!({ "key": change.key, "action": verb, "old": old, "new": new }))?;
-            }
-            Format::Json => output::print_json(&json!({ "key": change.key, "action": verb }))?,
+            Format::Json if shows_values => diff::print_json_with_values(object, old, new)?,
+            Format::Json => output::print_json(&object)?,
             Format::Plain => output::print_tab_separated([verb.to_owned(), key])?,
             Format::Table => diff::print_heading(&format!("{verb} {key}"))?,
         }

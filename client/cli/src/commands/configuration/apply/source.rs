@@ -151,7 +151,7 @@ impl Source {
         Path::new(OsStr::from_bytes(name)).ancestors().skip(1).find_map(|above| self.empty.get(above))
     }
 
-    fn excludes(&self, path: &Path) -> bool {
+    pub(super) fn excludes(&self, path: &Path) -> bool {
         let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
         self.excluded.iter().any(|pattern| pattern.matches_with(&path.to_string_lossy(), options))
     }
