@@ -17,6 +17,8 @@ pub const MIN_TTL: Duration = Duration::from_secs(1);
 pub const MAX_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 /// The prefix in `/kv` under which locks store their keys.
 pub const LOCKS: &str = "_locks/";
+/// The largest limit of a lock. Each waiting client costs its node that many watches.
+pub const MAX_LOCK_LIMIT: u32 = 100;
 
 /// The id of a lease. As text and in JSON it has 16 hexadecimal digits, because JavaScript rounds large numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -141,14 +143,45 @@ pub struct LockPage {
 pub struct HeldLock {
     /// The lock's name.
     pub name: Key,
+    /// The oldest holder's key in `/kv`. Its value may identify the holder.
+    pub key: Key,
+    /// The oldest holder's fencing token.
+    pub token: u64,
+    /// The oldest holder's lease.
+    pub lease: LeaseId,
+    /// The smallest limit among the holders.
+    #[serde(default = "exclusive_limit")]
+    pub limit: u32,
+    /// The other holders of a lock with a limit above 1, oldest first.
+    #[serde(default)]
+    pub other_holders: Vec<ListedHolder>,
+    /// The number of clients that wait for the lock.
+    pub waiting: u64,
+}
+
+fn exclusive_limit() -> u32 {
+    1
+}
+
+impl HeldLock {
+    /// Returns all holders, oldest first.
+    pub fn holders(&self) -> impl Iterator<Item = ListedHolder> {
+        let oldest = ListedHolder { key: self.key.clone(), token: self.token, lease: self.lease };
+        std::iter::once(oldest).chain(self.other_holders.iter().cloned())
+    }
+}
+
+/// A holder of a [`HeldLock`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct ListedHolder {
     /// The holder's key in `/kv`. Its value may identify the holder.
     pub key: Key,
     /// The holder's fencing token.
     pub token: u64,
     /// The holder's lease.
     pub lease: LeaseId,
-    /// The number of clients that wait for the lock.
-    pub waiting: u64,
 }
 
 /// Response to `DELETE /leases/{id}`.
@@ -178,6 +211,10 @@ pub struct AcquireRequest {
     /// How long to wait for other holders, up to a minute. By default, the node does not wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<Span>,
+    /// How many clients may hold the lock at once, 1 to 100. The default is 1. If clients disagree, the smallest limit
+    /// among this client and those ahead of it applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<u32>,
     /// A value that other clients can read from the holder, such as its address.
     #[serde(default, rename = "base64", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::openapi::Base64>))]
@@ -199,7 +236,7 @@ impl AcquireRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Holder {
-    /// The fencing token. Each holder's token is higher than the tokens of all earlier holders.
+    /// The fencing token. Tokens increase in the order of arrival. With a `limit`, that many are valid at once.
     pub token: u64,
     /// The holder's lease. The lock is released when this lease expires or is revoked.
     pub lease: LeaseId,

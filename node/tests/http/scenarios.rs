@@ -26,7 +26,8 @@ struct Run {
 impl Run {
     fn command(&mut self, command: &str) -> String {
         let named = |text: String, (at, id): (usize, &String)| text.replace(&format!("L{}", at + 1), id);
-        let command = self.leases.iter().enumerate().fold(command.to_owned(), named);
+        // Begin with the highest number, because `L1` is a prefix of `L10`.
+        let command = self.leases.iter().enumerate().rfold(command.to_owned(), named);
         let shown = match command.splitn(3, ' ').collect::<Vec<_>>()[..] {
             ["open", name, request] => {
                 self.connections.insert(name.to_owned(), self.send(request));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use muster_api::txn::Relation;
 use muster_server::service::kv::Keyspace;
 use muster_server::service::lock::{LockLease, LockName, LockRequest};
+use muster_server::service::lock_limit::LockLimit;
 use muster_sim_runtime::disk;
 use muster_store::model::quota::Owner;
 use muster_store::model::{
@@ -138,6 +139,7 @@ fn lock_request(name: &str, lease: LockLease, wait: Option<Duration>) -> LockReq
         owner: Owner::Node,
         lease,
         value: None,
+        limit: LockLimit::EXCLUSIVE,
         wait,
         timeout: TIMEOUT,
     }

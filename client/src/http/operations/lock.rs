@@ -45,6 +45,7 @@ pub struct LockBuilder {
     name: Key,
     ttl: Duration,
     wait: Duration,
+    limit: u32,
     value: Value,
 }
 
@@ -78,8 +79,8 @@ impl Client {
     /// # Errors
     /// - [`ErrorCode::LockHeld`] if another client still holds the lock after [`LockBuilder::wait`], or
     ///   [`ErrorCode::NotFound`] if the lease of this request expired at the end of the wait.
-    /// - [`Error::Invalid`] if the name is not a valid key, and [`ErrorCode::BadRequest`] if it has more than 256 bytes
-    ///   or the TTL is invalid.
+    /// - [`Error::Invalid`] if the name is not a valid key, and [`ErrorCode::BadRequest`] if it has more than 256 bytes,
+    ///   or the TTL or the limit is invalid.
     /// - [`ErrorCode::TooLarge`] if the value is too large.
     /// - The [common errors](Error#common-errors).
     pub fn lock(&self, name: impl Into<Key>) -> LockBuilder {
@@ -88,11 +89,12 @@ impl Client {
             name: name.into(),
             ttl: DEFAULT_TTL,
             wait: FOREVER,
+            limit: 1,
             value: Value::default(),
         }
     }
 
-    /// Returns the holder of a lock, if it has one.
+    /// Returns the holder of a lock, if it has one. Of several holders, it returns the oldest.
     ///
     /// # Errors
     /// - [`Error::Invalid`] if the name is not a valid key, and [`ErrorCode::BadRequest`] if it has more than 256
@@ -125,6 +127,17 @@ impl LockBuilder {
         Self { wait: wait.min(FOREVER), ..self }
     }
 
+    /// Makes the lock a fair semaphore that up to `limit` clients hold at once. The range is 1 to 100, and the default is 1.
+    ///
+    /// A client holds the lock when fewer clients are ahead of it than the smallest limit among those clients and itself.
+    /// So a client without a limit still holds the lock alone.
+    ///
+    /// Several [tokens](Lock::token) are then valid at once, so a resource must not reject a token for being lower than
+    /// another. [`Lock::fencing_condition`] still works.
+    pub fn limit(self, limit: u32) -> Self {
+        Self { limit, ..self }
+    }
+
     /// Sets a value that other clients can read from the holder, up to 2 KiB.
     pub fn value(self, value: impl Into<Vec<u8>>) -> Self {
         Self { value: Value(value.into().into()), ..self }
@@ -155,16 +168,16 @@ impl LockBuilder {
             cancelled = cancel => Ok(Err(cancelled)),
         };
         // Revoke the lease to leave the lock's queue. If that fails, the lease expires on its own.
-        let _: Result<_, _> = timeout(self.limit(LEAVE_TIMEOUT, until), lease.revoke_best_effort()).await;
+        let _: Result<_, _> = timeout(self.request_timeout(LEAVE_TIMEOUT, until), lease.revoke_best_effort()).await;
         failed
     }
 
     async fn grant_lease(&self, until: Instant) -> Result<Lease, Error> {
-        self.client.lease_within(self.ttl, self.limit(self.client.shared.settings.timeout, until)).await
+        self.client.lease_within(self.ttl, self.request_timeout(self.client.shared.settings.timeout, until)).await
     }
 
     /// Returns the timeout of one request. If the caller does not wait, all requests share the time of one attempt.
-    fn limit(&self, usual: Duration, until: Instant) -> Duration {
+    fn request_timeout(&self, usual: Duration, until: Instant) -> Duration {
         let left = until + self.client.shared.settings.attempt_timeout - Instant::now();
         if self.wait.is_zero() { usual.min(left) } else { usual }
     }
@@ -180,6 +193,7 @@ impl LockBuilder {
             let wait = until.saturating_duration_since(Instant::now()).min(longest);
             let mut body = AcquireRequest::with_lease(lease.id());
             body.wait = Some(Span(wait));
+            body.limit = (self.limit != 1).then_some(self.limit);
             body.value = Some(self.value.clone());
             let request = Request {
                 is_idempotent: true,
@@ -196,7 +210,11 @@ impl LockBuilder {
             let login = self.client.shared.transport.login();
             let error = match self
                 .client
-                .send_with_retries(&request, Destination::Leader, Some(self.limit(wait + LONG_POLL_DURATION, until)))
+                .send_with_retries(
+                    &request,
+                    Destination::Leader,
+                    Some(self.request_timeout(wait + LONG_POLL_DURATION, until)),
+                )
                 .await
             {
                 Ok(response) if !lease.remaining().is_zero() => return response.parse_json(true),
@@ -254,7 +272,7 @@ impl IntoFuture for LockBuilder {
 
 impl Lock {
     /// Returns the fencing token. Each holder's token is higher than those of all earlier holders, so a protected
-    /// resource can reject outdated tokens.
+    /// resource can reject outdated tokens. That does not work with a [limit](LockBuilder::limit) above 1.
     pub fn token(&self) -> u64 {
         self.holder.token
     }

@@ -41,8 +41,19 @@ impl Admin<'_> {
     /// # Errors
     /// Only the [common errors](Error#common-errors).
     pub async fn leases(self, start_after: Option<LeaseId>) -> Result<LeasePage, Error> {
-        let target =
-            RequestTarget::new("/leases").with_query("limit", MAX_PAGE).with_optional_query("start_after", start_after);
+        self.list_leases(RequestTarget::new("/leases"), start_after).await
+    }
+
+    /// Like [`Self::leases`], but leaves out the leases of keys with a TTL.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors).
+    pub async fn granted_leases(self, start_after: Option<LeaseId>) -> Result<LeasePage, Error> {
+        self.list_leases(RequestTarget::new("/leases").with_query("granted_only", true), start_after).await
+    }
+
+    async fn list_leases(self, target: RequestTarget, start_after: Option<LeaseId>) -> Result<LeasePage, Error> {
+        let target = target.with_query("limit", MAX_PAGE).with_optional_query("start_after", start_after);
         let request =
             Request { ignores_attempt_timeout: true, may_wait_on_node: true, ..Request::get(target.into_string()) };
         self.client.send_with_retries(&request, Destination::Leader, None).await?.into_json()

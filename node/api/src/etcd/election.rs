@@ -16,7 +16,8 @@ use muster_etcd_wire::{Code, Status};
 use muster_listener::GuardedStream;
 use muster_server::service::etcd::parse_key_range;
 use muster_server::service::lock::{Contender, LockLease, LockName, LockRequest};
-use muster_store::model::{Freshness, Keys};
+use muster_server::service::lock_limit::LockLimit;
+use muster_store::model::{Freshness, Keys, WriteError};
 use tokio::time::timeout;
 
 use super::error::to_status;
@@ -172,6 +173,7 @@ async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Byte
         owner: call.caller.owner(),
         lease,
         value,
+        limit: LockLimit::EXCLUSIVE,
         wait: None,
         timeout: MAX_WAIT,
     };
@@ -179,5 +181,11 @@ async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Byte
     // Enforce the deadline here, because a hung or partitioned client will not cancel its call.
     let locked = timeout(call.client_timeout.unwrap_or(Duration::MAX), locked).await;
     let locked = locked.map_err(|_| super::deadline_exceeded_status())?;
-    locked?.map_err(to_status)?.ok_or(Status::TIMEOUT)
+    match locked? {
+        Err(WriteError::ConditionFailed { .. }) => Err(Status::new(
+            Code::InvalidArgument,
+            "this lease already holds or waits for the lock with a limit above 1",
+        )),
+        locked => locked.map_err(to_status)?.ok_or(Status::TIMEOUT),
+    }
 }

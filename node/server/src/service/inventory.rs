@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_api::Key;
 use muster_api::kv::MAX_PAGE;
-use muster_api::lease::{HeldLock, LOCKS, LeaseInfo, LeasePage, LockPage, lock_of};
+use muster_api::lease::{HeldLock, LOCKS, LeaseInfo, LeasePage, ListedHolder, LockPage, lock_of};
 use muster_api::quantity::Span;
 use muster_api::usage::{DataSize, KeyGroup, MAX_ROWS, Usage};
 use muster_store::model::kv::keys::KeySet;
@@ -18,10 +18,14 @@ use muster_store::state::{KeyRow, Reader};
 use tokio::time::{Instant, sleep};
 
 use super::kv::Keyspace;
+use super::lock_limit::{LockLimit, count_holders};
 use super::ring::{Ring, RingError};
 
 /// The number of keys that a lease listing shows for each lease.
 const SHOWN_KEYS: usize = 3;
+
+/// A page of locks ends early once it has this many contenders in memory, because one lock can have many holders.
+const MAX_LISTED_CONTENDERS: usize = 4 * MAX_PAGE;
 
 /// Group names are truncated to this many bytes after the prefix.
 const MAX_GROUP_NAME: usize = 1_024;
@@ -178,61 +182,100 @@ pub async fn list_locks(
     limit: usize,
 ) -> Result<LockPage, ReadError> {
     let list = move |reader: &Reader| {
-        let mut locks: BTreeMap<Key, HeldLock> = BTreeMap::new();
-        let mut more = false;
-        let mut add_contender = |row: KeyRow<'_>| {
-            let Some((prefix, contender)) = parse_lock_key(&row) else { return };
-            let holder = match locks.remove(&prefix) {
-                Some(known) if known.token < contender.token => HeldLock { waiting: known.waiting + 1, ..known },
-                Some(known) => HeldLock { waiting: known.waiting + 1, ..contender },
-                None => contender,
-            };
-            locks.insert(prefix, holder);
-            if locks.len() > limit {
-                locks.pop_last();
-                more = true;
-            }
-        };
+        let mut locks: BTreeMap<Key, LockQueue> = BTreeMap::new();
+        let mut contenders = 0;
+        // The prefix of the first lock that does not fit on the page.
+        let mut end: Option<Key> = None;
         let view = reader.view_at_revision(None)?;
         reader.visit_leased_keys(|lease, key| {
-            if lock_of(key, Some(lease)).is_none_or(|prefix| prefix <= after.as_bytes()) || !readable.contains(key) {
+            let Some(prefix) = lock_of(key, Some(lease)) else { return Ok(()) };
+            let is_on_page = prefix > after.as_bytes() && end.as_ref().is_none_or(|end| prefix < end.as_bytes());
+            if !is_on_page || !readable.contains(key) {
                 return Ok(());
             }
             view.scan(&Keys::One(Bytes::copy_from_slice(key)), None, |row| {
-                add_contender(row);
+                if let Some(contender) = parse_contender(&row)? {
+                    let queue = locks.entry(prefix.into()).or_default();
+                    contenders -= queue.front.len();
+                    queue.add(contender);
+                    contenders += queue.front.len();
+                }
                 Ok(Continue(()))
-            })
+            })?;
+            while (locks.len() > limit || contenders > MAX_LISTED_CONTENDERS)
+                && let Some((prefix, queue)) = locks.pop_last()
+            {
+                contenders -= queue.front.len();
+                end = Some(prefix);
+            }
+            Ok(())
         })?;
-        let next = if more { locks.keys().next_back().cloned() } else { None };
-        Ok(LockPage { locks: locks.into_values().collect(), next })
+        let next = end.and(locks.keys().next_back().cloned());
+        let locks = locks.into_iter().filter_map(|(prefix, queue)| queue.into_held_lock(prefix.as_bytes())).collect();
+        Ok(LockPage { locks, next })
     };
     Ok(keyspace.read_local_snapshot(list).await?.data)
 }
 
-/// If `row` is a key in a lock's queue, returns the lock's prefix and a `HeldLock` that names this key as the holder.
-fn parse_lock_key(row: &KeyRow<'_>) -> Option<(Key, HeldLock)> {
-    let found = row.without_value();
-    let prefix = lock_of(row.key, found.lease)?;
-    let path = prefix.strip_suffix(b"/")?;
-    let escaped_name = str::from_utf8(path).ok().and_then(|path| path.strip_prefix(LOCKS));
-    let name = escaped_name.and_then(|name| Key::from_path(name).ok()).unwrap_or_else(|| path.into());
-    Some((
-        prefix.into(),
-        HeldLock { name, key: row.key.into(), token: found.create_revision, lease: found.lease?, waiting: 0 },
-    ))
+/// What a listing remembers of a lock's contenders, which it finds in no particular order.
+#[derive(Default)]
+struct LockQueue {
+    /// The holders so far, oldest first, and the first waiter. That waiter keeps all newer contenders waiting.
+    front: Vec<(ListedHolder, LockLimit)>,
+    /// The number of all contenders.
+    len: u64,
 }
 
-/// Lists the leases in this node's copy of `/kv`, and asks the leader for their remaining time.
+impl LockQueue {
+    fn add(&mut self, contender: (ListedHolder, LockLimit)) {
+        let position = self.front.partition_point(|(older, _)| older.token < contender.0.token);
+        self.front.insert(position, contender);
+        self.front.truncate(self.count_holders() + 1);
+        self.len += 1;
+    }
+
+    fn count_holders(&self) -> usize {
+        count_holders(self.front.iter().map(|(_, limit)| *limit))
+    }
+
+    fn into_held_lock(mut self, prefix: &[u8]) -> Option<HeldLock> {
+        let path = prefix.strip_suffix(b"/")?;
+        let escaped_name = str::from_utf8(path).ok().and_then(|path| path.strip_prefix(LOCKS));
+        let name = escaped_name.and_then(|name| Key::from_path(name).ok()).unwrap_or_else(|| path.into());
+        self.front.truncate(self.count_holders());
+        let limit = self.front.iter().map(|(_, limit)| limit.get()).min()?;
+        let waiting = self.len - self.front.len() as u64;
+        let mut holders = self.front.into_iter().map(|(holder, _)| holder);
+        let ListedHolder { key, token, lease } = holders.next()?;
+        Some(HeldLock { name, key, token, lease, limit, other_holders: holders.collect(), waiting })
+    }
+}
+
+/// Returns the contender and its limit if `row` is a key in a lock's queue.
+fn parse_contender(row: &KeyRow<'_>) -> Result<Option<(ListedHolder, LockLimit)>, ReadError> {
+    let found = row.without_value();
+    let Some(lease) = lock_of(row.key, found.lease).and(found.lease) else { return Ok(None) };
+    // Reading the content type also loads the value, so skip it for the locks that cannot have a limit.
+    let content_type = if row.key.starts_with(LOCKS.as_bytes()) { row.read()?.content_type } else { None };
+    let holder = ListedHolder { key: row.key.into(), token: found.create_revision, lease };
+    Ok(Some((holder, LockLimit::from_content_type(content_type.as_deref()))))
+}
+
+/// Lists the leases in this node's copy of `/kv`, and asks the leader for their remaining time. `granted_only` leaves out
+/// the leases of keys with a TTL.
 pub async fn list_leases(
     keyspace: &Keyspace,
     readable: KeySet,
+    granted_only: bool,
     after: Option<LeaseId>,
     limit: usize,
     timeout: Duration,
 ) -> Result<LeasePage, ReadError> {
     let select = move |reader: &Reader| {
         let read = |id: Result<_, _>| read_lease_if_visible(reader, id?, &readable);
-        let visible = reader.lease_ids(after).filter_map(|id| read(id).transpose());
+        let ids: &mut dyn Iterator<Item = _> =
+            if granted_only { &mut reader.granted_lease_ids(after) } else { &mut reader.lease_ids(after) };
+        let visible = ids.filter_map(|id| read(id).transpose());
         visible.take(limit + 1).collect::<Result<Vec<_>, _>>()
     };
     let mut page = keyspace.read_with_freshness(None, Freshness::default(), timeout, select).await?.data;
@@ -278,6 +321,21 @@ fn read_lease_if_visible(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_holders_of_a_lock_do_not_depend_on_the_order_of_the_scan() {
+        let limits = [3, 3, 1, 3, 3];
+        for order in [[0, 1, 2, 3, 4], [4, 3, 2, 1, 0], [3, 0, 4, 1, 2], [2, 4, 0, 3, 1]] {
+            let mut queue = LockQueue::default();
+            for token in order {
+                let holder = ListedHolder { key: "key".into(), token, lease: "1".parse().unwrap() };
+                queue.add((holder, LockLimit::new(limits[token as usize]).unwrap()));
+            }
+            let lock = queue.into_held_lock(b"_locks/job/").unwrap();
+            let tokens = Vec::from_iter(lock.holders().map(|holder| holder.token));
+            assert_eq!((tokens, lock.limit, lock.waiting), (vec![0, 1], 3, 3), "{order:?}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_long_scan_pauses_and_then_for_half_of_its_time() {

@@ -9,6 +9,9 @@
 //! Each client puts a key attached to its lease, and the oldest key holds the lock. As a result, clients acquire the
 //! lock in FIFO order, fencing tokens increase, and a release wakes only one client.
 //!
+//! With [a limit](super::lock_limit) of N, the oldest N keys hold the lock. A waiter watches the N keys just ahead of it,
+//! because it cannot acquire the lock before one of them has left. So a release wakes at most N clients.
+//!
 //! # Calls that give up
 //!
 //! A call that ends without the lock must remove its key, because the lease may outlive the call. However, all calls
@@ -29,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::select_all;
 use muster_api::Key;
 use muster_api::lease::lock_prefix;
 use muster_api::txn::Relation;
@@ -40,6 +44,7 @@ use muster_store::model::{
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::lock_limit::{LockLimit, count_holders};
 use crate::service::kv::Keyspace;
 
 /// Effectively no timeout. A cleanup waits indefinitely for a leader, because leases do not expire while the cluster
@@ -61,6 +66,7 @@ pub struct Contender {
     pub value: Bytes,
     /// The modify revision of `key`.
     modify_revision: u64,
+    limit: LockLimit,
 }
 
 /// A request for a lock.
@@ -77,6 +83,8 @@ pub struct LockRequest {
     pub lease: LockLease,
     /// The value to store in the client's key. With `None`, a new key is empty and an existing key keeps its value.
     pub value: Option<Bytes>,
+    /// How many clients may hold the lock at once, including this client.
+    pub limit: LockLimit,
     /// How long the call waits for the lock, or `None` to wait until the future is dropped. A client that sets a limit
     /// is expected to retry. If that client supplied its own lease, it therefore keeps its position in the queue when
     /// the wait times out or the node stops.
@@ -128,6 +136,9 @@ impl LockName {
 impl Keyspace {
     /// Acquires a lock. Returns `None` if another client still holds it when the wait times out. Drop the future to
     /// leave the queue.
+    ///
+    /// # Errors
+    /// [`WriteError::ConditionFailed`] means that the lease is in the queue with another limit.
     pub async fn acquire_lock(self: &Arc<Self>, request: &LockRequest) -> Result<Option<Contender>, WriteError> {
         let until = Instant::now() + request.wait.unwrap_or(FOREVER);
         let lease = match request.lease {
@@ -197,7 +208,7 @@ impl Keyspace {
         Ok((lease, revoke))
     }
 
-    /// Returns the holder of a lock, if it has one.
+    /// Returns the oldest holder of a lock, if it has one.
     pub async fn find_lock_holder(&self, name: &LockName, timeout: Duration) -> Result<Option<Contender>, ReadError> {
         Ok(self.read_lock_queue(name, timeout).await?.0.into_iter().next())
     }
@@ -242,6 +253,7 @@ impl Keyspace {
                     key,
                     value: found.value,
                     modify_revision: found.modify_revision,
+                    limit: LockLimit::from_content_type(found.content_type.as_deref()),
                 })
             }));
             if !page.more {
@@ -270,39 +282,48 @@ impl<'a> LockWaiter<'a> {
     async fn wait_for_lock(&mut self, until: Instant) -> Result<Option<Contender>, WriteError> {
         // The revision at which this call took the ownership of the key.
         let mut written = None;
+        // The create revision of the key when this call last saw it.
+        let mut token = None;
         loop {
             let (queue, revision) = self.keyspace.read_lock_queue(&self.request.name, self.request.timeout).await?;
-            let position = queue.iter().position(|waiter| waiter.key == self.key);
-            match (position, written) {
-                // This call's key was deleted from the queue. Another call with the same lease may have acquired and
-                // released the lock, so fail instead of queuing the key again.
-                (None, Some(written)) if queue.first().is_none_or(|holder| holder.token > written) => {
+            let Some(position) = queue.iter().position(|waiter| waiter.key == self.key) else {
+                // If this call's key was deleted and would hold the lock by now, another call with the same lease may
+                // have acquired and released the lock. So fail instead of queuing the key again.
+                if let Some(token) = written.and(token)
+                    && self.holds_behind(&queue[..queue.partition_point(|older| older.token < token)])
+                {
                     return Err(self.error_for_deleted_queue_key().await);
                 }
-                // The key is not in the queue, so create it.
-                (None, _) => written = self.take_key_ownership(self.build_create_key_txn()).await?,
-                // The key is first in the queue, so the client holds the lock. If another call wrote the key last,
-                // rewrite the key so that the other call's cleanup cannot delete it.
-                (Some(0), _) => {
-                    let own = &queue[0];
-                    if written == Some(own.modify_revision) || self.rewrite_holder_key(own).await? {
-                        let value = self.request.value.as_ref().unwrap_or(&own.value).clone();
-                        return Ok(Some(Contender { lease: self.lease, value, ..own.clone() }));
-                    }
+                written = self.take_key_ownership(self.build_create_key_txn()).await?;
+                token = written;
+                continue;
+            };
+            let own = &queue[position];
+            token = Some(own.token);
+            // A changed limit could turn a holder back into a waiter, or admit more holders than its client accepted.
+            if own.limit != self.request.limit {
+                return Err(WriteError::ConditionFailed { current: Some(own.modify_revision) });
+            }
+            // The key waits for as long as all contenders from here up to its own position stay in the queue.
+            let first_blocker = position.saturating_sub(own.limit.get() as usize);
+            if self.holds_behind(&queue[..position]) {
+                // If another call wrote the key last, rewrite the key so that the other call's cleanup cannot delete it.
+                if written == Some(own.modify_revision) || self.rewrite_holder_key(own).await? {
+                    let value = self.request.value.as_ref().unwrap_or(&own.value).clone();
+                    return Ok(Some(Contender { lease: self.lease, value, ..own.clone() }));
                 }
-                // Another call with the same lease has queued the key. Rewrite the key to take ownership of it.
-                (Some(position), None) => {
-                    let rewrite = self.build_rewrite_key_txn(&queue[position - 1..=position]);
-                    written = self.take_key_ownership(rewrite).await?;
-                }
-                // This call's key is queued but does not hold the lock yet. Wait for the contender just ahead of it.
-                (Some(position), Some(_)) => {
-                    if !self.wait_for_queue_change(&queue[position - 1], revision, until).await? {
-                        return Ok(None);
-                    }
-                }
+            } else if written.is_none() {
+                // Another call with the same lease has queued the key. Take ownership of it, if it still waits.
+                written = self.take_key_ownership(self.build_rewrite_key_txn(&queue[first_blocker..=position])).await?;
+            } else if !self.wait_for_queue_change(&queue[first_blocker..position], revision, until).await? {
+                return Ok(None);
             }
         }
+    }
+
+    /// Returns whether this call's key holds the lock if these contenders are ahead of it.
+    fn holds_behind(&self, ahead: &[Contender]) -> bool {
+        count_holders(ahead.iter().map(|contender| contender.limit).chain([self.request.limit])) > ahead.len()
     }
 
     /// Cancels the cleanup, so that the key stays in the queue after this call ends.
@@ -315,7 +336,8 @@ impl<'a> LockWaiter<'a> {
     /// Returns the transaction that creates the key.
     fn build_create_key_txn(&self) -> Txn {
         let value = self.request.value.clone().unwrap_or_default();
-        let put = Put { lifetime: Lifetime::Lease(self.lease), ..Put::new(self.key.clone(), value) };
+        let content_type = self.request.limit.to_content_type();
+        let put = Put { content_type, lifetime: Lifetime::Lease(self.lease), ..Put::new(self.key.clone(), value) };
         Txn {
             compares: vec![create_revision_condition(&self.key, 0)],
             then: vec![Step::Put(put)],
@@ -328,7 +350,8 @@ impl<'a> LockWaiter<'a> {
     fn build_rewrite_key_txn(&self, present: &[Contender]) -> Txn {
         let compares = present.iter().map(|client| create_revision_condition(&client.key, client.token)).collect();
         let value = self.request.value.clone();
-        let put = Put { key: self.key.clone(), value, content_type: None, lifetime: Lifetime::Unchanged };
+        let content_type = self.request.limit.to_content_type();
+        let put = Put { key: self.key.clone(), value, content_type, lifetime: Lifetime::Unchanged };
         Txn { compares, then: vec![Step::Put(put)], otherwise: Vec::new() }
     }
 
@@ -361,13 +384,37 @@ impl<'a> LockWaiter<'a> {
         Ok(run_conditional_txn(self.keyspace, txn, &self.request.author, self.request.timeout).await?.is_some())
     }
 
-    /// Waits until this call's key or the key ahead of it changes. Returns false if `until` passes first.
-    async fn wait_for_queue_change(&self, ahead: &Contender, revision: u64, until: Instant) -> Result<bool, ReadError> {
-        let changed =
-            |key: &Bytes| self.keyspace.wait_for_key_change(key.clone(), revision, until, self.request.timeout);
+    /// Waits until this call's key changes, or one of `blockers` leaves. Returns false if `until` passes first.
+    async fn wait_for_queue_change(
+        &self,
+        blockers: &[Contender],
+        revision: u64,
+        until: Instant,
+    ) -> Result<bool, ReadError> {
+        let own = self.keyspace.wait_for_key_change(self.key.clone(), revision, until, self.request.timeout);
+        // There is at least one blocker, because the oldest contender always holds the lock.
+        let left = select_all(blockers.iter().map(|blocker| Box::pin(self.wait_for_delete(&blocker.key, revision))));
         tokio::select! {
-            ahead = changed(&ahead.key) => ahead,
-            own = changed(&self.key) => own,
+            (left, ..) = left => {
+                log::debug!("waking the lock request of lease {}", self.lease);
+                left.map(|()| true)
+            }
+            own = own => own,
+        }
+    }
+
+    /// Waits until `key` is deleted after `revision`, or a compaction has made that unknown. Puts are ignored, because
+    /// each poll of a waiting client rewrites its key.
+    async fn wait_for_delete(&self, key: &Bytes, revision: u64) -> Result<(), ReadError> {
+        let deleted = async {
+            let (keys, timeout) = (Keys::One(key.clone()), self.request.timeout);
+            let mut watcher = self.keyspace.watch(keys, Some(revision + 1), Freshness::default(), timeout).await?;
+            while watcher.next_events().await?.iter().all(|event| event.current.is_some()) {}
+            Ok(())
+        };
+        match deleted.await {
+            Err(ReadError::Rejected(_)) => Ok(()),
+            deleted => deleted,
         }
     }
 

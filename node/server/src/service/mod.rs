@@ -6,4 +6,5 @@ pub mod identity;
 pub mod inventory;
 pub mod kv;
 pub mod lock;
+pub mod lock_limit;
 pub mod ring;

@@ -16,6 +16,7 @@ mod python;
 mod replay;
 pub(crate) mod ring_client;
 mod run;
+mod semaphore;
 mod transport;
 mod watch;
 pub mod world;

@@ -33,6 +33,7 @@ use super::grpc_transport::GrpcTransport;
 use super::python::{CLASSES, Python, PythonTransport};
 use super::replay::replay;
 use super::ring_client::{RingWorker, read_all};
+use super::semaphore;
 use super::transport::HttpTransport;
 use super::watch::watch;
 use super::world::World;
@@ -415,6 +416,7 @@ impl Clients {
             let library = Client::builder().endpoints(world.addresses.all()).build().expect("a client");
             increments = Some(tokio::spawn(counter::count(library.clone(), transport(world, None), Arc::clone(&stop))));
             caches.push(tokio::spawn(record_rust_cache(library, recorder.clone())));
+            tasks.push(tokio::spawn(semaphore::compete(transport(world, None), plan.seed, Arc::clone(&stop))));
             let grpc = GrpcTransport(transport(world, None));
             let seed = plan.seed;
             let stop = Arc::clone(&stop);

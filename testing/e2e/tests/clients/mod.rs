@@ -15,5 +15,6 @@ mod registration;
 mod renewals;
 pub(crate) mod ring;
 mod round_trips;
+mod semaphore;
 mod undo;
 mod writes;

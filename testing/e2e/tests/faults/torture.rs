@@ -9,6 +9,7 @@ use muster_e2e::clock::Clock;
 use muster_e2e::disk::Disk;
 use muster_e2e::netns::Net;
 use muster_e2e::torture::{Plan, run};
+use muster_test_support::checkers::semaphores::holders_when_admitted;
 use muster_test_support::history::control::Control;
 use muster_test_support::seeds;
 
@@ -32,6 +33,8 @@ async fn torture(seed: u64, faults: &[&str], disks: bool) {
     // Check only that the clients worked. The number of operations depends on the machine.
     assert!(report.record.operations.len() > 50, "{}", report.record.counts());
     assert!(report.record.ring.iter().filter(|done| done.is_done()).count() > 50, "{:?}", report.record.ring.last());
+    let admissions = &report.record.coordination.admissions;
+    assert!(admissions.iter().any(|new| holders_when_admitted(admissions, new).len() > 1), "{admissions:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

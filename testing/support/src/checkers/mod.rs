@@ -20,6 +20,7 @@
 //! | [`serializable`] | transactions take effect at once, completely, and in an order that respects real time |
 //! | [`leases`] | a lease never ends early, gets the time of an outage back, and ends in time |
 //! | [`locks`] | a lock has one holder at a time, and tokens grow |
+//! | [`semaphores`] | a lock with a limit has no more holders than that, and nobody overtakes |
 //! | [`abandoned`] | a call for a lock that gives up leaves no key behind, and releases no lock |
 //! | [`caches`] | a cache equals the store at the revision that it reports, and catches up after the faults |
 //! | [`failover`] | no call of the Python client fails because a leader is killed |
@@ -50,6 +51,7 @@ pub mod order;
 pub mod own_writes;
 pub mod replicas;
 mod search;
+pub mod semaphores;
 pub mod serializable;
 pub mod served;
 pub mod session;
@@ -81,7 +83,7 @@ impl fmt::Display for Violation {
 pub type Checker = (&'static str, fn(&Record) -> Vec<String>);
 
 /// All checkers.
-pub const CHECKERS: [Checker; 24] = [
+pub const CHECKERS: [Checker; 25] = [
     ("linearizable", linearizable::check),
     ("order", order::check),
     ("cut", cut::check),
@@ -99,6 +101,7 @@ pub const CHECKERS: [Checker; 24] = [
     ("serializable", serializable::check),
     ("leases", leases::check),
     ("locks", locks::check),
+    ("semaphores", semaphores::check),
     ("abandoned", abandoned::check),
     ("caches", caches::check),
     ("failover", failover::check),

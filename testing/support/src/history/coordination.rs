@@ -30,6 +30,10 @@ pub const LEASED: &str = "_l/";
 pub const LOCK: &str = "torture";
 /// The keys of the lock.
 pub const QUEUE: &str = "_locks/torture/";
+/// The name of the lock that has a limit.
+pub const SEMAPHORE: &str = "semaphore";
+/// The keys of that lock. The value of each key is its limit.
+pub const SEMAPHORE_QUEUE: &str = "_locks/semaphore/";
 /// The key that the lock protects.
 pub const FENCED: &str = "_fenced";
 /// The time to live of all leases and locks.
@@ -168,6 +172,23 @@ pub struct Cached {
     pub snapshots: Vec<(Micros, Snapshot)>,
 }
 
+/// A client that has held [`SEMAPHORE`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Admission {
+    /// Its key.
+    pub key: String,
+    /// Its token.
+    pub token: u64,
+    /// Its limit.
+    pub limit: usize,
+    /// The revision of the response that admitted it.
+    pub revision: u64,
+    /// When it had that response.
+    pub from: Micros,
+    /// When it began to release the lock, or its lease may have ended.
+    pub until: Micros,
+}
+
 /// The record of these clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coordination {
@@ -178,6 +199,9 @@ pub struct Coordination {
     /// The caches.
     #[serde(default)]
     pub caches: Vec<Cached>,
+    /// The holders of the semaphore. Only the torture has such clients.
+    #[serde(default)]
+    pub admissions: Vec<Admission>,
 }
 
 /// The events of all keys, joined from the watches. The checkers check it against each watch and each request.

@@ -39,8 +39,12 @@ enum LeaseCommand {
     },
     /// Show the time that a lease has left, and its keys
     Show { id: LeaseId },
-    /// List the leases, including those of keys with a TTL
-    List,
+    /// List the leases; the table leaves out keys with a TTL, unless --all is given
+    List {
+        /// Show the leases of keys with a TTL in the table too. The other formats always have them
+        #[arg(long)]
+        all: bool,
+    },
     /// End a lease and delete its keys
     Revoke { id: LeaseId },
 }
@@ -94,7 +98,7 @@ impl Lease {
                     format!("{left} of {} are left; {count}{keys}", info.ttl),
                 )
             }
-            LeaseCommand::List => print_leases(client, format).await,
+            LeaseCommand::List { all } => print_leases(client, format, all || format != Format::Table).await,
             LeaseCommand::Revoke { id } => {
                 let revoked = client.revoke_lease(id).await?;
                 let keys = output::format_count(revoked.deleted as usize, "key", "keys");
@@ -104,7 +108,7 @@ impl Lease {
     }
 }
 
-async fn print_leases(client: &Client, format: Format) -> Result<(), Failure> {
+async fn print_leases(client: &Client, format: Format, all: bool) -> Result<(), Failure> {
     let row = |lease: &LeaseInfo| {
         let mut keys = Vec::from_iter(lease.keys.iter().map(|key| output::escape_bytes(key.as_bytes())));
         keys.extend(lease.next.as_ref().map(|_| "…".to_owned()));
@@ -117,7 +121,7 @@ async fn print_leases(client: &Client, format: Format) -> Result<(), Failure> {
     };
     let mut after = None;
     loop {
-        let page = client.admin().leases(after).await?;
+        let page = if all { client.admin().leases(after).await? } else { client.admin().granted_leases(after).await? };
         output::print_page(format, ["LEASE", "TTL", "LEFT", "KEYS"], &page.leases, row, after.is_none())?;
         after = page.next;
         if after.is_none() {

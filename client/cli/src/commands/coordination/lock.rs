@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::FutureExt;
 use muster_client::Client;
+use muster_client::api::lease::MAX_LOCK_LIMIT;
 use muster_client::api::quantity::Span;
 use muster_client::api::{ErrorCode, Key};
 
@@ -22,10 +23,15 @@ use crate::failure::{Failure, Status};
 #[command(after_help = "Examples:
   muster lock backup -- ./backup.sh
   muster lock migration --wait 0s -- ./migrate      exits with 4 if the lock is taken
+  muster lock encoders --limit 3 -- ./encode        at most three run at once
 
 The command gets the fencing token in MUSTER_LOCK_TOKEN. Each holder has a higher one than all
 before it. A paused holder notices too late that it has lost the lock, so a resource should refuse
-old tokens. MUSTER_LOCK_KEY names the holder's key, whose create revision is the token.")]
+old tokens. MUSTER_LOCK_KEY names the holder's key, whose create revision is the token.
+
+With --limit N, tokens still grow in the order of arrival, but N are valid at once. A resource that
+refuses tokens below the highest would refuse rightful holders. Check instead that MUSTER_LOCK_KEY
+still has the token as its create revision.")]
 pub(crate) struct Lock {
     /// The name of the lock
     #[arg(value_parser = crate::key_parser())]
@@ -38,6 +44,14 @@ pub(crate) struct Lock {
     /// Give up if the lock is still taken after this time [default: no limit]
     #[arg(long, value_name = "DURATION")]
     wait: Option<Span>,
+
+    /// How many may hold the lock at once, up to 100
+    ///
+    /// Clients get the lock in the order of arrival. If they disagree, the smallest limit among this client and those ahead
+    /// of it applies, so a client without --limit still holds the lock alone.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_LOCK_LIMIT)))]
+    limit: u32,
 
     /// The exit status if the lock is taken, to tell that from the command's own status
     #[arg(long, value_name = "STATUS", default_value_t = Status::ConditionNotMet as u8)]
@@ -63,7 +77,8 @@ impl Lock {
         let mut signals = TerminationSignals::install_handlers()?;
         let holder =
             format!("process {} on {}", std::process::id(), rustix::system::uname().nodename().to_string_lossy());
-        let locked = client.lock(&self.name).value(holder).ttl(self.ttl.0).wait(wait).unless(signals.recv()).await;
+        let request = client.lock(&self.name).value(holder).ttl(self.ttl.0).limit(self.limit).wait(wait);
+        let locked = request.unless(signals.recv()).await;
         let locked = locked.map_err(|error| match error.code() {
             Some(ErrorCode::LockHeld) => {
                 Failure::with_status(self.lock_held_status, format!("another client holds the lock {}", self.name))

@@ -5,11 +5,11 @@ use muster_client::Client;
 use muster_client::api::lease::HeldLock;
 
 use crate::failure::Failure;
-use crate::output::{self, Format};
+use crate::output::{self, Cell, Format};
 
 /// List held locks and elections, including those of etcd clients
 ///
-/// The value of the holder's key may say who it is. `muster lease revoke LEASE` takes a lock from its holder.
+/// Each holder has a row. The value of the holder's key may say who it is. `muster lease revoke LEASE` takes a lock from its holder.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
   muster status locks")]
@@ -17,32 +17,43 @@ pub(crate) struct Locks {}
 
 impl Locks {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        let row = |HeldLock { name, key, token, lease, waiting }: &HeldLock| {
-            [
-                output::escape_bytes(name.as_bytes()),
-                waiting.to_string(),
-                token.to_string(),
-                lease.to_string(),
-                output::escape_bytes(key.as_bytes()),
-            ]
-        };
         if client.admin().members().await?.leader.is_none() {
             output::print_to_stderr("The node has no leader, so this list may be outdated.");
         }
         let mut after = None;
         loop {
             let page = client.admin().locks(after.as_ref()).await?;
-            output::print_page(
-                format,
-                ["LOCK", "WAITING", "TOKEN", "LEASE", "KEY"],
-                &page.locks,
-                row,
-                after.is_none(),
-            )?;
+            print_locks(&page.locks, format, after.is_none())?;
             after = page.next;
             if after.is_none() {
                 return Ok(());
             }
+        }
+    }
+}
+
+fn print_locks(locks: &[HeldLock], format: Format, is_first_page: bool) -> std::io::Result<()> {
+    let mut rows = locks.iter().flat_map(|lock| {
+        lock.holders().map(move |holder| {
+            [
+                output::escape_bytes(lock.name.as_bytes()),
+                format!("{} of {}", 1 + lock.other_holders.len(), lock.limit),
+                lock.waiting.to_string(),
+                holder.token.to_string(),
+                holder.lease.to_string(),
+                output::escape_bytes(holder.key.as_bytes()),
+            ]
+        })
+    });
+    match format {
+        Format::Json => output::print_json_lines(locks),
+        // Scripts can count a lock's rows, so they get no column for that.
+        Format::Plain => rows.try_for_each(|[name, _held, waiting, token, lease, key]| {
+            output::print_tab_separated([name, waiting, token, lease, key])
+        }),
+        Format::Table => {
+            let rows = Vec::from_iter(rows.map(|row| row.map(Cell::from)));
+            output::print_table(["LOCK", "HELD", "WAITING", "TOKEN", "LEASE", "KEY"], &rows, is_first_page)
         }
     }
 }

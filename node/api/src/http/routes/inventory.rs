@@ -62,6 +62,7 @@ pub(super) async fn get_keyspace_usage(app: &AppState, request: &HttpRequest) ->
     params(
         ("start_after" = Option<String>, Query, description = "The `next` of the previous page."),
         ("limit" = Option<u64>, Query, minimum = 1, maximum = 1000, description = "1 to 1,000 leases."),
+        ("granted_only" = Option<bool>, Query, description = "Leave out the leases of keys with a TTL."),
         params::Timeout,
     ),
     responses(
@@ -73,13 +74,14 @@ pub(super) async fn list_leases(app: &AppState, request: &HttpRequest) -> Result
     let mut query = Query::parse(request.query_string())?;
     let after = query.take_text("start_after").map(|id| lease::parse_lease_id(&id)).transpose()?;
     let limit = query.take_page_limit()?;
+    let granted_only = query.take_bool("granted_only")?;
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
     // Wait for a leader first. Otherwise this request would occupy one of the few scan permits while it waits, and
     // block scans that need no leader.
     app.keyspace.ensure_linearizable(tokio::time::Instant::now() + timeout).await?;
     respond_with_scan_summary(app, request, KeyspaceKind::Kv, |keys| {
-        inventory::list_leases(&app.keyspace, keys, after, limit, timeout)
+        inventory::list_leases(&app.keyspace, keys, granted_only, after, limit, timeout)
     })
     .await
 }

@@ -7,13 +7,14 @@ use actix_web::{HttpRequest, HttpResponse};
 use muster_api::key::MAX_KEY;
 use muster_api::kv::{DeleteResponse, MAX_PAGE, Value};
 use muster_api::lease::{
-    self, AcquireRequest, GrantRequest, GrantResponse, LeaseInfo, MAX_TTL, MIN_TTL, RevokeResponse,
+    self, AcquireRequest, GrantRequest, GrantResponse, LeaseInfo, MAX_LOCK_LIMIT, MAX_TTL, MIN_TTL, RevokeResponse,
 };
 use muster_api::quantity::Span;
 use muster_api::users::{Access, KeyspaceKind};
 use muster_api::{ErrorCode, Key};
 use muster_server::service::lock::{Contender, LockLease, LockName, LockRequest};
-use muster_store::model::{Keys, LeaseId, Lifetime, Operation, Written};
+use muster_server::service::lock_limit::LockLimit;
+use muster_store::model::{Keys, LeaseId, Lifetime, Operation, WriteError, Written};
 
 use super::kv::{self, WriteOptions};
 use super::txn;
@@ -139,7 +140,7 @@ pub(super) async fn acquire_lock(
 ) -> Result<HttpResponse, ApiError> {
     let name = parse_lock_name(raw_name)?;
     let timeout = Query::parse_timeout_only(request)?;
-    let (AcquireRequest { ttl, lease, wait, value, text }, _) =
+    let (AcquireRequest { ttl, lease, wait, limit, value, text }, _) =
         body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
     let lease = match validate_lifetime(ttl.map(|ttl| ttl.0), lease)? {
         Lifetime::Ttl(_) if idempotency::parse_idempotency_key(request.headers())?.is_some() => {
@@ -150,6 +151,7 @@ pub(super) async fn acquire_lock(
         Lifetime::Lease(id) => LockLease::Given(id),
         _ => return Err(ApiError::bad_request(r#"a lock needs `ttl` or `lease`, such as {"ttl":"10s"}"#)),
     };
+    let limit = validate_lock_limit(limit.unwrap_or(1))?;
     let value = txn::bytes_from_value_or_text(value, text)?;
     let wait = query::validate_wait_duration("wait", wait.map_or(Duration::ZERO, |wait| wait.0))?;
     if value.as_ref().is_some_and(|value| value.len() > app.limits.value_size) {
@@ -169,6 +171,7 @@ pub(super) async fn acquire_lock(
         owner: caller.owner(),
         lease,
         value,
+        limit,
         wait: Some(token_time_left.unwrap_or(wait)),
         timeout,
     };
@@ -178,14 +181,19 @@ pub(super) async fn acquire_lock(
     };
     let locked =
         cancel_on_disconnect(request, app.gate.run_while_authorized(allow, app.keyspace.acquire_lock(&wanted))).await?;
-    match locked?? {
-        Some(holder) => Ok(holder_response(app, holder)),
-        None if token_time_left.is_some() => Err(Denial::TokenExpired.into()),
-        None => Err(ApiError::new(ErrorCode::LockHeld, format!("another client holds the lock `{name}`"))),
+    match locked? {
+        Ok(Some(holder)) => Ok(holder_response(app, holder)),
+        Ok(None) if token_time_left.is_some() => Err(Denial::TokenExpired.into()),
+        Ok(None) => Err(ApiError::new(ErrorCode::LockHeld, format!("another client holds the lock `{name}`"))),
+        Err(WriteError::ConditionFailed { .. }) => Err(ApiError::bad_request(format!(
+            "this lease already holds or waits for the lock `{name}` with another `limit`; send the same limit, or use \
+             another lease"
+        ))),
+        Err(error) => Err(error.into()),
     }
 }
 
-/// Read the holder of a lock.
+/// Read the oldest holder of a lock.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/locks/{name}", tag = "leases", operation_id = "getHolder",
     params(("name" = String, Path, description = "1 to 256 bytes."), params::Timeout),
@@ -274,6 +282,11 @@ fn parse_lock_name(raw: &str) -> Result<Key, ApiError> {
     const MAX_NAME: usize = MAX_KEY / 4;
     let name = Key::from_path(raw).ok().filter(|name| name.as_bytes().len() <= MAX_NAME);
     name.ok_or_else(|| ApiError::bad_request(format!("a lock name must be a valid key of 1 to {MAX_NAME} bytes")))
+}
+
+fn validate_lock_limit(limit: u32) -> Result<LockLimit, ApiError> {
+    LockLimit::new(limit)
+        .ok_or_else(|| ApiError::bad_request(format!("invalid `limit` {limit}: it must be 1 to {MAX_LOCK_LIMIT}")))
 }
 
 /// Parses the id of a lease.

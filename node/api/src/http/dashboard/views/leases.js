@@ -8,7 +8,10 @@ import { keyLink, link, reloadView } from "../lib/navigation.js";
 
 const PAGE_SIZE = 50;
 
-/** The two tables are paged separately: `cursors.lock` and `cursors.lease` say where each starts. */
+/**
+ * The two tables are paged separately: `cursors.lock` and `cursors.lease` say where each starts. `cursors.all` adds the
+ * leases of keys with a TTL.
+ */
 export function leasesView(cursors, signal) {
   const locks = loadOnce(() => loadLocks(cursors, signal));
   const leases = loadOnce(() => loadLeases(cursors, signal));
@@ -17,35 +20,38 @@ export function leasesView(cursors, signal) {
 
 async function loadLocks(cursors, signal) {
   const page = await requestJson(withQuery("/locks", { limit: PAGE_SIZE, start_after: cursors.lock }), { signal });
-  const rows = page.locks.map((lock) => ({ lock, holderCell: span("holder", "…") }));
+  const rows = page.locks.flatMap((lock) =>
+    [lock, ...lock.other_holders].map((holder) => ({ lock, holder, holderCell: span("holder", "…") })),
+  );
   fillInHolders(rows, signal);
-  const cells = rows.map(({ lock, holderCell }) => [
-    link(printable(parseKey(lock.name)), "key", { key: parseKey(lock.key) }),
+  const cells = rows.map(({ lock, holder, holderCell }) => [
+    link(printable(parseKey(lock.name)), "key", { key: parseKey(holder.key) }),
     holderCell,
+    `${1 + lock.other_holders.length} of ${lock.limit}`,
     formatNumber(lock.waiting),
-    String(lock.token),
-    lock.lease,
+    String(holder.token),
+    holder.lease,
   ]);
   return [
-    table(["Lock", "Holder", "Waiting", "Fencing token", "Lease"], cells, "No client holds a lock."),
+    table(["Lock", "Holder", "Held", "Waiting", "Fencing token", "Lease"], cells, "No client holds a lock."),
     page.next && nextPageLink({ ...cursors, lock: parseKey(page.next) }),
   ];
 }
 
 /** Reads one holder at a time, to leave the browser's few connections free for the health poll. */
 async function fillInHolders(rows, signal) {
-  for (const { lock, holderCell } of rows) {
+  for (const { holder, holderCell } of rows) {
     if (signal.aborted) {
       return;
     }
-    setChildren(holderCell, await describeHolder(lock));
+    setChildren(holderCell, await describeHolder(holder));
   }
 }
 
 /** A holder names itself in the value of its key. `muster lock` stores its host and process id there. */
-async function describeHolder(lock) {
+async function describeHolder(holder) {
   try {
-    const { events } = await requestJson(`/history/${percentEncode(parseKey(lock.key))}?limit=1`);
+    const { events } = await requestJson(`/history/${percentEncode(parseKey(holder.key))}?limit=1`);
     if (events[0]?.type !== "put") {
       return span("note", "just released");
     }
@@ -56,7 +62,9 @@ async function describeHolder(lock) {
 }
 
 async function loadLeases(cursors, signal) {
-  const page = await requestJson(withQuery("/leases", { limit: PAGE_SIZE, start_after: cursors.lease }), { signal });
+  const query = { limit: PAGE_SIZE, start_after: cursors.lease, granted_only: !cursors.all };
+  const page = await requestJson(withQuery("/leases", query), { signal });
+  const toggle = cursors.all ? "Hide keys with a TTL" : "Show keys with a TTL";
   const rows = page.leases.map((lease) => [
     lease.id,
     lease.ttl,
@@ -64,6 +72,7 @@ async function loadLeases(cursors, signal) {
     renderLeasedKeys(lease),
   ]);
   return [
+    paragraph(link(toggle, "leases", { lock: cursors.lock, all: !cursors.all })),
     table(["Lease", "TTL", "Remaining", "Keys"], rows, "There are no leases."),
     page.next && nextPageLink({ ...cursors, lease: page.next }),
   ];
