@@ -155,6 +155,14 @@ async fn election() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux and `testing/e2e/programs/install python`"]
+async fn queue() {
+    let cluster = Cluster::start_empty().await;
+    let endpoint = cluster.endpoint(0);
+    run_with_files(&read_page("guide/queue", &endpoint), &endpoint).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux, the ports 8190 to 8195 and `testing/e2e/programs/install go`"]
 async fn go_with_a_profile() {
     run_on_secured_cluster("guide/go-java", "819").await;
