@@ -21,7 +21,15 @@ from harness import (
     wait_until,
 )
 
-from muster_client import Client, ClosedError, LeaseLostError, LockHeldError, LockLostError, Operation
+from muster_client import (
+    Client,
+    ClosedError,
+    InvalidArgumentError,
+    LeaseLostError,
+    LockHeldError,
+    LockLostError,
+    Operation,
+)
 
 
 def test_threads_exclude_each_other_with_rising_tokens(client: Client, key: str) -> None:
@@ -37,6 +45,40 @@ def test_threads_exclude_each_other_with_rising_tokens(client: Client, key: str)
         list(pool.map(increment, range(12)))
     assert [entry.text for entry in client.list(key)] == ["12"]
     assert tokens == sorted(set(tokens))
+
+
+def test_threads_share_a_lock_up_to_its_limit(client: Client, key: str) -> None:
+    lock, together = client.new_lock(key, ttl=60, limit=3), threading.Barrier(3, timeout=TIMEOUT)
+
+    def work(_: int) -> int:
+        with lock as held:
+            together.wait()
+            assert lock.held is held
+            assert not client.new_lock(key, limit=3).acquire(blocking=False)
+            assert client.txn(when=[held.fencing_condition]).succeeded
+            together.wait()
+            return held.token
+
+    with ThreadPoolExecutor(6) as pool:
+        assert len(set(pool.map(work, range(6)))) == 6
+    assert not lock.locked()
+    for limit in (0, 101):
+        with pytest.raises(InvalidArgumentError, match="limit"):
+            client.new_lock(key, limit=limit)
+
+
+def test_another_thread_releases_the_oldest_acquisition(client: Client, key: str) -> None:
+    lock = client.new_lock(key, ttl=60, limit=2)
+    with ThreadPoolExecutor(1) as pool:
+        oldest, newest = (pool.submit(lambda: lock.acquire() and lock.held).result() for _ in range(2))
+    assert oldest
+    assert newest
+    with pytest.raises(RuntimeError, match="several holders"):
+        _ = lock.held
+    lock.release()
+    assert (oldest.remaining, lock.held) == (0, newest)
+    assert not client.new_lock(key).acquire(blocking=False)
+    lock.release()
 
 
 def test_a_lock_that_was_not_acquired_fails_when_it_is_used(client: Client, key: str) -> None:

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 from harness import PACKAGE_DIR, TIMEOUT, Server, Servers, python_process, replace_cluster, run_muster, wait_until
 
-from muster_client import Client
+from muster_client import Client, ClosedError, NotReadyError, RefusedError, UnavailableError
 
 
 def test_keys_share_a_lease_and_come_back_after_its_loss(client: Client, node: Server, key: str) -> None:
@@ -56,3 +56,39 @@ def test_the_example_counts_exactly(client: Client, node: Server) -> None:
     assert "workers/ann" in outputs[0][0]
     assert [entry.text for entry in client.list("counter")] == ["6"]
     assert list(client.list("workers/")) == []
+
+
+def test_a_paused_registration_has_no_keys_and_leaves_them_to_a_successor(client: Client, key: str) -> None:
+    with client.register(key, "first", ttl=600, paused=True) as first:
+        first.pause()
+        assert (first.status, list(client.history(key))) == ("paused", [])
+        for _ in range(2):
+            first.resume()
+            first.resume()
+            first.wait(TIMEOUT)
+            assert client.get(key)
+            first.pause()
+            assert (first.status, client.get(key)) == ("paused", None)
+        with pytest.raises(NotReadyError, match="still paused"):
+            first.wait(0)
+        with client.register(key, "second", ttl=600):
+            first.resume()
+            wait_until(lambda: first.status == "superseded")
+        first.wait(TIMEOUT)
+    with pytest.raises(ClosedError):
+        first.resume()
+    with pytest.raises(RefusedError):
+        client.register(key, bytes(3 << 20), paused=True)
+
+
+@pytest.mark.slow
+def test_a_pause_during_an_outage_removes_the_keys_afterwards(servers: Servers) -> None:
+    node = servers.start_node()
+    with Client(node.address, timeout=2) as client, client.register("k", "a", ttl=600) as registration:
+        node.kill()
+        with pytest.raises(UnavailableError):
+            registration.pause()
+        with client.register("other", "", paused=True) as other:
+            assert (registration.status, other.status) == ("paused", "paused")
+        node.start()
+        wait_until(lambda: client.get("k") is None)

@@ -187,6 +187,8 @@ class AsyncRegistration(_handles.BaseRegistration, _Context[Registrar]):
     """Keeps keys registered. Closing it removes them, except those that another client has overwritten."""
 
     wait = _awaitable(_handles.BaseRegistration._wait)
+    pause = _awaitable(_handles.BaseRegistration._pause)
+    resume = _awaitable(_handles.BaseRegistration._resume)
     close = _awaitable(_handles.BaseRegistration._close)
 
 

@@ -153,6 +153,8 @@ class Registration(_handles.BaseRegistration, _Context[Registrar]):
     """Keeps keys registered. Closing it removes them, except those that another client has overwritten."""
 
     wait = _blocking(_handles.BaseRegistration._wait)
+    pause = _blocking(_handles.BaseRegistration._pause)
+    resume = _blocking(_handles.BaseRegistration._resume)
     close = _blocking(_handles.BaseRegistration._close)
 
 

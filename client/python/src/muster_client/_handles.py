@@ -7,8 +7,9 @@ import asyncio
 import contextlib
 import itertools
 import math
+import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Generic, TypeVar
 
@@ -151,7 +152,10 @@ class BaseHeldLock(BaseLease[LockKeeper]):
 
     @property
     def token(self) -> int:
-        """The fencing token. It is higher than those of all earlier holders, so a resource can reject their writes."""
+        """The fencing token. It is higher than those of all earlier holders, so a resource can reject their writes.
+
+        That does not work with a `limit` above 1, because several tokens are valid at once.
+        """
         return self._resource.holder.token
 
     @property
@@ -166,7 +170,7 @@ class BaseHeldLock(BaseLease[LockKeeper]):
 
 
 class BaseLock(Generic[Held]):
-    """Gets a new lease for each use. A semaphore admits one local user at a time, even after a lost lock."""
+    """Gets a new lease for each use. A semaphore admits `limit` local users at a time, even after a lost lock."""
 
     def __init__(self, engine: Engine, new_keeper: Callable[[Engine], LockKeeper], handle: type[Held]) -> None:
         self._name = new_keeper(engine).name  # This also checks the arguments.
@@ -175,33 +179,47 @@ class BaseLock(Generic[Held]):
         self._handle = handle
         # Each forked process has its own engine, and its own gate.
         self._gates: dict[Engine, asyncio.Semaphore] = {}
-        self._held: Held | None = None
+        # Each acquisition with the task or thread that made it, oldest first.
+        self._owners: dict[Held, object] = {}
 
     def locked(self) -> bool:
         """Returns whether this process has acquired this object. To ask about other processes, call `holder`."""
-        held = self._held
-        return held is not None and not held._resource.engine.thread.is_inherited
+        return any(not held._resource.engine.thread.is_inherited for held in self._owners.copy())
 
     @property
     def held(self) -> Held:
         """After `acquire`, what a `with` block would give: the fencing token, `check` and so on."""
-        if (held := self._held) is None:
-            raise RuntimeError(f"lock {self._name!r} is not held; use it in a `with` block, or call acquire()")
+        held, is_certain = self._find_held()
+        if not is_certain:
+            raise RuntimeError(f"lock {self._name!r} has several holders, but was not acquired by this thread or task")
         return held
+
+    def _find_held(self) -> tuple[Held, bool]:
+        """Returns the caller's latest acquisition, or else the oldest one, and whether there was no doubt."""
+        owners, caller = self._owners.copy(), _current_task_or_thread()
+        if not owners:
+            raise RuntimeError(f"lock {self._name!r} is not held; use it in a `with` block, or call acquire()")
+        own = [held for held, owner in owners.items() if owner is caller]
+        return (own[-1], True) if own else (next(iter(owners)), len(owners) == 1)
 
     def _enter(self, wait: float | None = None) -> Steps[Held]:
         engine = self._engine.in_this_process()
         keeper = self._new_keeper(engine)
         if wait is not None:
             keeper.set_wait(wait)
-        keeper.gate = self._gates.setdefault(engine, asyncio.Semaphore())
-        held = self._held = yield from self._handle._open(keeper)
+        keeper.gate = self._gates.setdefault(engine, asyncio.Semaphore(keeper.limit))
+        held = yield from self._handle._open(keeper)
+        self._owners[held] = _current_task_or_thread()
+        for inherited in [other for other in self._owners.copy() if other._resource.engine is not engine]:
+            self._owners.pop(inherited, None)
         # Only this object opens the gate again, so an early `release` of the held lock admits no waiter.
         keeper.gate = None
         return held
 
     def _leave(self, release: Callable[[Held], Steps[None]]) -> Steps[None]:
-        held, self._held = self.held, None
+        # Another thread may take the same acquisition first.
+        while self._owners.pop(held := self._find_held()[0], None) is None:
+            pass
         try:
             yield from release(held)
         finally:
@@ -222,8 +240,18 @@ class BaseLock(Generic[Held]):
         return True
 
     def _release(self) -> Steps[None]:
-        """Releases the lock, like `HeldLock.release`. Any thread may call it. Releasing a free lock is an error."""
+        """Releases the lock, like `HeldLock.release`. Any thread may call it. Releasing a free lock is an error.
+
+        With a `limit`, it releases the latest acquisition of the calling thread or task, or else the oldest one.
+        """
         return self._leave(BaseHeldLock._close)
+
+
+def _current_task_or_thread() -> object:
+    try:
+        return asyncio.current_task() or threading.current_thread()
+    except RuntimeError:
+        return threading.current_thread()
 
 
 class BaseLossEvent:
@@ -349,12 +377,13 @@ class BaseRegistration(Handle[Registrar]):
 
     @property
     def status(self) -> Status:
-        """The current state. Until it is `closed`, the registration keeps trying.
+        """The current state. Unless it is `paused` or `closed`, the registration keeps trying.
 
         - `registered`: all keys are attached to this registration's lease.
         - `pending`: the cluster is unavailable, or the keys are about to be registered again.
         - `superseded`: another client has overwritten a key, which is registered again once it is deleted.
         - `failed`: the cluster refuses the registration until someone intervenes. `wait` raises the reason.
+        - `paused`: the application has called `pause`.
         """
         return self._resource.status
 
@@ -363,8 +392,31 @@ class BaseRegistration(Handle[Registrar]):
         """Whether the status is `registered`."""
         return self.status == "registered"
 
+    def _pause(self) -> Steps[None]:
+        """Removes the keys until `resume`, for example while the service is sick or drains. Waits until they are gone.
+
+        Raises:
+            UnavailableError: The cluster did not confirm the removal in time. The registration is paused nevertheless.
+                It keeps trying to remove the keys, and no longer renews their lease.
+        """
+        return self._switch(Registrar.pause)
+
+    def _resume(self) -> Steps[None]:
+        """Ends a pause, and does nothing otherwise. The keys are written in the background, and `wait` waits for them.
+
+        A key that another process has registered meanwhile stays with that process.
+        """
+        return self._switch(Registrar.resume)
+
+    def _switch(self, change: Callable[[Registrar], Coroutine[object, object, None]]) -> Steps[None]:
+        registrar = self._resource
+        if registrar.is_closed:
+            raise ClosedError("the registration is closed")
+        job = yield from clean_up(registrar.engine, change(registrar))
+        job.check()
+
     def _wait(self, timeout: Duration | None = None) -> Steps[None]:
-        """Waits until this registration holds all its keys.
+        """Waits until this registration holds all its keys. A pause does not end the wait.
 
         Args:
             timeout: How many seconds to wait. By default, it waits through an outage of any length.
@@ -375,7 +427,8 @@ class BaseRegistration(Handle[Registrar]):
         """
         registrar = self._resource
         seconds = arguments.check_wait(timeout)
-        if not (yield from wait_until(registrar, lambda: registrar.status not in ("pending", "superseded"), seconds)):
+        final = ("registered", "failed", "closed")
+        if not (yield from wait_until(registrar, lambda: registrar.status in final, seconds)):
             raise NotReadyError(f"the registration of {registrar.name} is still {registrar.status}")
         if registrar.is_closed:
             raise ClosedError("the registration is closed")

@@ -13,6 +13,7 @@ from .messages import Kind, Request, Response
 
 MAX_LOCK_NAME = 256
 MAX_LOCK_VALUE = 2048
+MAX_LOCK_LIMIT = 100
 LOCK_POLL = 5.0
 """The longest single wait for a lock. It is short so that the client soon leaves a hung node."""
 SAFETY_MARGIN = 0.1
@@ -86,14 +87,15 @@ def revoke(lease: Grant, timeout: float | None) -> Request[int]:
     )
 
 
-def acquire(name: Key, lease: Grant, value: bytes, wait: float) -> Request[Holder]:
+def acquire(name: Key, lease: Grant, value: bytes, limit: int, wait: float) -> Request[Holder]:
     """Joins the queue of a lock, or keeps the lease's position in it, and waits for `wait` seconds."""
     body = {"lease": lease.id, "wait": arguments.format_duration(wait), **codec.value_to_json(value)}
+    options = {"limit": limit} if limit > 1 else {}
     return Request(
         method="POST",
         path=f"/locks/{quote_lock_name(name)}",
         headers={"content-type": "application/json"},
-        body=json.dumps(body).encode(),
+        body=json.dumps({**body, **options}).encode(),
         kind=Kind.LONG_POLL,
         to_leader=True,
         cluster_id=lease.cluster_id,
@@ -103,7 +105,7 @@ def acquire(name: Key, lease: Grant, value: bytes, wait: float) -> Request[Holde
 
 
 def holder(name: Key, *, timeout: Duration | None = None) -> Request[Holder | None]:
-    """Returns the holder of the lock `name`, or `None` if the lock is free."""
+    """Returns the oldest holder of the lock `name`, or `None` if the lock is free."""
     return Request(
         path=f"/locks/{quote_lock_name(name)}",
         to_leader=True,

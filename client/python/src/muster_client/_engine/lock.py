@@ -33,14 +33,23 @@ class LockKeeper(LeaseKeeper):
 
     holder: Holder
     gate: asyncio.Semaphore | None = None
-    """Lets one user of a `Lock` at a time wait for the lock. The `Lock` takes it back once the lock is held."""
+    """Lets `limit` users of a `Lock` at a time wait for the lock. The `Lock` takes it back once the lock is held."""
 
     def __init__(
-        self, engine: Engine, name: Key, ttl: Duration, wait: float, value: bytes, on_lost: Callable[[], object] | None
+        self,
+        engine: Engine,
+        name: Key,
+        *,
+        ttl: Duration,
+        wait: float,
+        limit: int,
+        value: bytes,
+        on_lost: Callable[[], object] | None,
     ) -> None:
         super().__init__(engine, ttl, on_lost)
         leases.quote_lock_name(name)  # Raises for an invalid name, before a lease is granted.
         self.name = name
+        self.limit = limit
         self.set_wait(wait)
         self._value = value
         self._has_passed_gate = False
@@ -111,10 +120,10 @@ class LockKeeper(LeaseKeeper):
     async def _request_lock(self, wait: float) -> Holder:
         if not descriptors.has_room(descriptors.LOCK_SHARE):
             async with self.engine.lock_polls:
-                return await self._call_during_start(leases.acquire(self.name, self.grant, self._value, 0))
+                return await self._call_during_start(leases.acquire(self.name, self.grant, self._value, self.limit, 0))
         descriptors.waiting.add(self)
         try:
-            return await self._call_during_start(leases.acquire(self.name, self.grant, self._value, wait))
+            return await self._call_during_start(leases.acquire(self.name, self.grant, self._value, self.limit, wait))
         finally:
             descriptors.waiting.discard(self)
 
@@ -171,6 +180,7 @@ def open_lock(
     *,
     ttl: Duration = 10,
     wait: Duration | None = None,
+    limit: int = 1,
     value: Value = b"",
     on_lost: Callable[[], object] | None = None,
 ) -> LockKeeper:
@@ -184,6 +194,9 @@ def open_lock(
         ttl: The seconds for which the lock outlives a holder that has died, at least 1.
         wait: How many seconds to wait for other holders. If the cluster is slow to respond, acquiring takes up to
             the client's `attempt_timeout` longer. By default there is no limit, and 0 tries once.
+        limit: How many may hold the lock at once, 1 to 100. If clients disagree, the smallest limit among this client
+            and those ahead of it applies. Several tokens are then valid at once, so a resource must not reject a token
+            for being lower than another. `fencing_condition` still works.
         value: Up to 2 KiB that other clients can read with `holder`, such as this process's address.
         on_lost: Called once if the lock is lost: in a new thread, or in the event loop of an `AsyncClient`.
 
@@ -191,4 +204,12 @@ def open_lock(
         LockHeldError: At the start of a `with` block, someone else still held the lock after `wait`.
         UnavailableError: The cluster was unavailable at the start of the wait, or at its end.
     """
-    return LockKeeper(engine, name, ttl, arguments.check_wait(wait, "wait"), leases.check_lock_value(value), on_lost)
+    return LockKeeper(
+        engine,
+        name,
+        ttl=ttl,
+        wait=arguments.check_wait(wait, "wait"),
+        limit=arguments.check_integer("limit", limit, 1, leases.MAX_LOCK_LIMIT),
+        value=leases.check_lock_value(value),
+        on_lost=on_lost,
+    )

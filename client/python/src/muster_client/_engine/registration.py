@@ -2,14 +2,16 @@
 
 A task works in rounds. Each round renews or replaces the lease, reads the keys, and writes those that it should. The
 task then only renews the lease, until a renewal fails or a watch reports a change of a key. It removes keys only by
-revoking its own lease, so it never deletes a key that another process has taken over.
+revoking its own lease, so it never deletes a key that another process has taken over. A pause replaces
+the task with one that revokes the lease.
 """
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from typing import Literal, TypeAlias
 
@@ -17,14 +19,14 @@ from .._core import arguments, leases
 from .._core.leases import Grant
 from .._core.registration import Claim, plan_writes
 from .._core.retry import needs_intervention
-from .._core.txn import Operation, txn
+from .._core.txn import Condition, Operation, txn
 from .._core.watch import watch_key
 from ..errors import ClusterReplacedError, InvalidArgumentError, MusterError, NotFoundError
 from ..types import Duration, Entry, Key, Value
 from .engine import Engine
 from .host import check_has_thread
 from .resource import Resource
-from .tasks import TimeLimitError, now, race
+from .tasks import TimeLimitError, abandon, now, race
 from .watch import EventStream
 
 logger = logging.getLogger("muster_client")
@@ -32,7 +34,7 @@ logger = logging.getLogger("muster_client")
 ROUND_INTERVAL = 0.5
 """The time between the starts of two rounds. It limits the load if something keeps deleting the keys."""
 
-Status: TypeAlias = Literal["registered", "pending", "superseded", "failed", "closed"]
+Status: TypeAlias = Literal["registered", "pending", "superseded", "failed", "paused", "closed"]
 
 
 class Registrar(Resource):
@@ -43,8 +45,9 @@ class Registrar(Resource):
     """
 
     closes_at_exit = True
+    _task: asyncio.Task[None] | None = None
 
-    def __init__(self, engine: Engine, values: dict[str, bytes], ttl: float) -> None:
+    def __init__(self, engine: Engine, values: dict[str, bytes], ttl: float, *, paused: bool) -> None:
         super().__init__(engine)
         self.name = ", ".join(values)
         self._values = values
@@ -52,6 +55,7 @@ class Registrar(Resource):
         self._claims = dict.fromkeys(values, Claim.UNWRITTEN)
         self._grant: Grant | None = None
         self._renewed_at = -math.inf
+        self._is_paused = paused
         self._status: Status | None = None
         self.error: MusterError | None = None
 
@@ -60,6 +64,8 @@ class Registrar(Resource):
         """The current state."""
         if self.is_closed:
             return "closed"
+        if self._is_paused:
+            return "paused"
         # The task cannot report an overdue renewal while it is blocked, or just after the process was paused.
         if self._status == "registered" and now() >= self._renewed_at + self._ttl:
             return "pending"
@@ -67,10 +73,58 @@ class Registrar(Resource):
 
     async def _start(self) -> None:
         check_has_thread("a registration")
-        self._supervise(self._keep_registered)
+        if self._is_paused:
+            await self._check_cluster_accepts_keys()
+            return
+        self._switch_to(self._keep_registered)
         await self.changed.wait_until(lambda: self._status, self.start_timeout)
         if self.error:
             raise self.error
+
+    async def _check_cluster_accepts_keys(self) -> None:
+        """Sends the puts under contradictory conditions, so that the cluster checks them but writes nothing."""
+        never = [check(key) for key in self._values for check in (Condition.absent, Condition.exists)]
+        dry_run = txn(when=never, then=[Operation.put(key, value) for key, value in self._values.items()])
+        try:
+            await self.engine.call_in_background(dry_run)
+        except MusterError as error:
+            if needs_intervention(error):
+                raise
+
+    async def pause(self) -> None:
+        """Stops registering, and waits until the keys are gone, an attempt has failed, or the pause has ended."""
+        if not self._is_paused:
+            self._is_paused = True
+            self._switch_to(self._remove_keys)
+        self._publish("pending")
+        if task := self._task:
+            await self.changed.wait_until(lambda: task.done() or self.error)
+            if self.error and not task.done():
+                raise self.error.with_traceback(None)
+
+    async def resume(self) -> None:
+        """Starts registering again after a pause."""
+        if self._is_paused:
+            self._is_paused = False
+            self._publish("pending")
+            self._switch_to(self._keep_registered)
+
+    def _switch_to(self, work: Callable[[], Coroutine[object, object, None]]) -> None:
+        if self._task:
+            abandon(self._task)
+        self._task = self._supervise(work)
+        self._task.add_done_callback(lambda _: self.changed.notify())
+
+    async def _remove_keys(self) -> None:
+        """Revokes the lease. A write that is still in flight either precedes that, or fails for lack of its lease."""
+        for attempt in itertools.count():
+            try:
+                return await self._clean_up(None)
+            except MusterError as error:
+                if attempt == 0:
+                    logger.warning("failed to remove %s, retrying: %s", self.name, error)
+                self._publish("pending", error)
+            await asyncio.sleep(ROUND_INTERVAL)
 
     def _handle_crash(self) -> None:
         self._publish("pending")
@@ -171,6 +225,7 @@ def open_registration(
     value: Value | None = None,
     *,
     ttl: Duration = 10,
+    paused: bool = False,
 ) -> Registrar:
     """Writes a key, and keeps it there until the registration is closed or the process dies.
 
@@ -184,6 +239,7 @@ def open_registration(
         key: The key, or a mapping of a few keys to their values. They share one lease, and appear in one transaction.
         value: The value of a single key, such as this service's address.
         ttl: The seconds for which the keys outlive a process that has died, at least 1.
+        paused: Writes no key before `resume`, for a service that is not ready yet.
 
     Raises:
         RefusedError: Repeating the attempt cannot help, for example because the user may not read and write the key.
@@ -201,4 +257,4 @@ def open_registration(
         values[arguments.normalize_key(name)] = arguments.encode_value(content)
     if not values:
         raise InvalidArgumentError("the mapping is empty; pass at least one key to register")
-    return Registrar(engine, values, arguments.check_ttl(ttl))
+    return Registrar(engine, values, arguments.check_ttl(ttl), paused=paused)
