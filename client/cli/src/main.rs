@@ -118,8 +118,9 @@ fn key_parser() -> impl TypedValueParser<Value = Key> {
 }
 
 fn main() -> ExitCode {
-    if let Some(status) =
-        manual::write_manual_if_requested(Cli::command).or_else(child::Watchdog::run_if_watchdog_flag_given)
+    if let Some(status) = manual::write_manual_if_requested(Cli::command)
+        .or_else(child::Watchdog::run_if_watchdog_flag_given)
+        .or_else(child::run_if_check_flag_given)
     {
         return status;
     }

@@ -11,6 +11,7 @@ mod race;
 mod registry;
 mod routing;
 mod transport;
+mod url_check;
 
 pub use builder::Builder;
 pub use client::Client;
@@ -33,3 +34,4 @@ pub use operations::update::{Increment, Update};
 pub use operations::watch::{Watch, WatchBuilder};
 pub use operations::write::{Delete, DeletePrefix, Put, Txn};
 pub use registry::{RecordOutcome, Registry};
+pub use url_check::UrlCheck;

@@ -89,6 +89,12 @@ def discovery(cluster, sandbox):
     for command, expected in guide.transcripts:
         assert (output := guide.run(command)) == expected, f"{command} printed {output!r}"
 
+    drain = sandbox.directory / f"{STATIC}.drain"
+    drain.touch()
+    guide.wait_for(HELLO)
+    drain.unlink()
+    guide.wait_for(HELLO, STATIC)
+
     # A killed instance stays until its TTL has passed, and Traefik's retries hide that.
     hello.kill()
     hello.wait()

@@ -12,6 +12,7 @@
 //! still finds a descendant whose parent has exited. macOS has no subreapers, so on macOS this program can find an
 //! orphan only if it remembers the process from an earlier signal.
 
+mod check;
 mod processes;
 mod watchdog;
 
@@ -23,6 +24,7 @@ use std::task::Poll;
 use std::time::Duration;
 use std::{future, io};
 
+pub(crate) use check::{CheckCommand, run_if_check_flag_given};
 use clap::Args;
 use muster_client::api::quantity::Span;
 use processes::Process;

@@ -7,6 +7,8 @@
 //! - A registration may overwrite an existing value only until the cluster has acknowledged one of its writes of that
 //!   key. After that it writes the key only if it is absent, so two processes never fight over a key.
 //! - It removes keys only by revoking its own lease, so it never deletes a key that another process has taken over.
+//! - A pause revokes the lease too. The registration remembers which keys it has written, so it does not take a key back
+//!   from a successor when it resumes.
 
 use std::convert::Infallible;
 use std::future::IntoFuture;
@@ -44,6 +46,7 @@ pub struct RegistrationBuilder {
     client: Client,
     puts: Vec<txn::Put>,
     ttl: Duration,
+    is_paused: bool,
 }
 
 /// Keeps keys registered for as long as it lives. See [`Client::register`].
@@ -54,12 +57,13 @@ pub struct RegistrationBuilder {
 #[must_use = "dropping it removes the keys"]
 pub struct Registration {
     status: watch::Receiver<RegistrationStatus>,
+    pause: watch::Sender<Pause>,
     /// Dropping this sender makes the background task revoke the lease and end.
     stop: oneshot::Sender<Infallible>,
     task: JoinHandle<Result<(), Error>>,
 }
 
-/// The state of a [`Registration`]. In every state, it keeps trying to register its keys.
+/// The state of a [`Registration`]. Unless it is paused, it keeps trying to register its keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RegistrationStatus {
@@ -71,6 +75,18 @@ pub enum RegistrationStatus {
     Superseded,
     /// The cluster refuses the registration until an operator fixes the cause, for example by granting a permission.
     Failed(Error),
+    /// The application has [paused](Registration::pause) the registration.
+    Paused,
+}
+
+/// Whether a registration is paused, and how far the removal of its keys has come. The application sets the first two
+/// states. The background task sets the last two, but never replaces `Off`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Pause {
+    Off,
+    Requested,
+    Removed,
+    Retrying(Error),
 }
 
 impl Client {
@@ -97,7 +113,8 @@ impl Client {
     /// - [`Error::Refused`] if repeating the attempt cannot help, as with [`ErrorCode::Forbidden`] or
     ///   [`ErrorCode::TooLarge`].
     pub fn register(&self, key: impl Into<Key>, value: impl Into<Vec<u8>>) -> RegistrationBuilder {
-        RegistrationBuilder { client: self.for_background_task(), puts: Vec::new(), ttl: DEFAULT_TTL }.and(key, value)
+        let client = self.for_background_task();
+        RegistrationBuilder { client, puts: Vec::new(), ttl: DEFAULT_TTL, is_paused: false }.and(key, value)
     }
 }
 
@@ -114,18 +131,43 @@ impl RegistrationBuilder {
         Self { ttl, ..self }
     }
 
+    /// Starts paused, for a service that is not ready yet. No key is written before [`Registration::resume`], but the call
+    /// still fails if the cluster would refuse the keys.
+    pub fn paused(self) -> Self {
+        Self { is_paused: true, ..self }
+    }
+
     async fn start(self) -> Result<Registration, Error> {
         self.check_arguments()?;
+        if self.is_paused {
+            self.check_cluster_accepts_keys().await?;
+        }
+        let pause = watch::Sender::new(if self.is_paused { Pause::Removed } else { Pause::Off });
         let (status_sender, status) = watch::channel(RegistrationStatus::Pending);
         let (stop, stopped) = oneshot::channel();
         let keys = self.puts.into_iter().map(|put| (put, KeyOwnership::Unwritten)).collect();
         let registrar = Registrar { client: self.client, ttl: self.ttl, keys, lease: None, status: status_sender };
-        let mut registration = Registration { status, stop, task: tokio::spawn(registrar.run_until_stopped(stopped)) };
-        // Wait for the first registration attempt, which always publishes a status.
-        let _: Result<_, _> = registration.status.changed().await;
+        let task = tokio::spawn(registrar.run_until_stopped(pause.clone(), stopped));
+        let mut registration = Registration { status, pause, stop, task };
+        if !self.is_paused {
+            // Wait for the first registration attempt, which always publishes a status.
+            let _: Result<_, _> = registration.status.changed().await;
+        }
         match registration.status() {
             RegistrationStatus::Failed(error) => Err(error),
             _ => Ok(registration),
+        }
+    }
+
+    /// Sends the puts under conditions that contradict each other, so that the cluster checks them but writes nothing.
+    async fn check_cluster_accepts_keys(&self) -> Result<(), Error> {
+        let mut dry_run = self.client.txn();
+        for put in &self.puts {
+            dry_run = dry_run.when(Condition::absent(&put.key)).then(Operation::Put(put.clone()));
+        }
+        match dry_run.when(Condition::exists(&self.puts[0].key)).await {
+            Err(error) if error.needs_intervention() => Err(error),
+            Ok(_) | Err(_) => Ok(()),
         }
     }
 
@@ -156,10 +198,45 @@ impl IntoFuture for RegistrationBuilder {
 impl Registration {
     /// Returns the current state.
     pub fn status(&self) -> RegistrationStatus {
-        self.status.borrow().clone()
+        if *self.pause.borrow() == Pause::Off { self.status.borrow().clone() } else { RegistrationStatus::Paused }
     }
 
-    /// Waits until this registration holds all its keys. There is no timeout. Cancel-safe.
+    /// Removes the keys until [`Self::resume`] is called, for example while the service is sick or drains its requests.
+    /// Waits until the keys are gone, except those that another client has overwritten.
+    ///
+    /// The registration is paused from the first poll on, even if the call fails or is cancelled. The call returns early
+    /// if another task resumes the registration.
+    ///
+    /// # Errors
+    /// The [common errors](Error#common-errors). The registration keeps trying to remove the keys, and no longer renews
+    /// their lease.
+    pub async fn pause(&self) -> Result<(), Error> {
+        self.pause.send_if_modified(|pause| {
+            let has_work = *pause != Pause::Removed;
+            if has_work {
+                *pause = Pause::Requested;
+            }
+            has_work
+        });
+        let (mut pause, mut status) = (self.pause.subscribe(), self.status.clone());
+        let task_ended = async { while status.changed().await.is_ok() {} };
+        tokio::select! {
+            Ok(pause) = pause.wait_for(|pause| *pause != Pause::Requested) => match &*pause {
+                Pause::Retrying(error) => Err(error.clone()),
+                Pause::Off | Pause::Requested | Pause::Removed => Ok(()),
+            },
+            () = task_ended => Err(task_ended_error()),
+        }
+    }
+
+    /// Ends a pause, and does nothing otherwise. The keys are written in the background, and [`Self::registered`] waits
+    /// for them. A key that another process has registered meanwhile stays with that process.
+    pub fn resume(&self) {
+        self.pause.send_if_modified(|pause| std::mem::replace(pause, Pause::Off) != Pause::Off);
+    }
+
+    /// Waits until this registration holds all its keys. There is no timeout, and a pause does not end the wait.
+    /// Cancel-safe.
     ///
     /// # Errors
     /// The error of [`RegistrationStatus::Failed`], such as [`ErrorCode::Forbidden`].
@@ -169,7 +246,7 @@ impl Registration {
             match &*updates.borrow_and_update() {
                 RegistrationStatus::Registered => return Ok(()),
                 RegistrationStatus::Failed(error) => return Err(error.clone()),
-                RegistrationStatus::Pending | RegistrationStatus::Superseded => {}
+                RegistrationStatus::Pending | RegistrationStatus::Superseded | RegistrationStatus::Paused => {}
             }
             updates.changed().await.map_err(|_| task_ended_error())?;
         }
@@ -198,7 +275,7 @@ struct Registrar {
     client: Client,
     ttl: Duration,
     keys: Vec<(txn::Put, KeyOwnership)>,
-    /// The current lease, and the cluster that granted it.
+    /// The latest lease, which may have ended, and the cluster that granted it.
     lease: Option<(LeaseId, Option<Uuid>)>,
     status: watch::Sender<RegistrationStatus>,
 }
@@ -214,12 +291,49 @@ enum KeyOwnership {
 }
 
 impl Registrar {
-    async fn run_until_stopped(mut self, stopped: oneshot::Receiver<Infallible>) -> Result<(), Error> {
+    async fn run_until_stopped(
+        mut self,
+        pause: watch::Sender<Pause>,
+        stopped: oneshot::Receiver<Infallible>,
+    ) -> Result<(), Error> {
         tokio::select! {
-            () = self.keep_registered() => {}
+            () = self.follow_pauses(&pause) => {}
             _ = stopped => {}
         }
         self.revoke_lease().await
+    }
+
+    /// Keeps the keys registered or removed, as the application wants. Runs until the future is dropped.
+    async fn follow_pauses(&mut self, pause: &watch::Sender<Pause>) {
+        let mut changes = pause.subscribe();
+        let mut is_failing = false;
+        loop {
+            let state = changes.borrow_and_update().clone();
+            match state {
+                Pause::Off => tokio::select! {
+                    () = self.keep_registered() => {}
+                    _ = changes.changed() => {}
+                },
+                Pause::Removed => drop(changes.changed().await),
+                Pause::Requested | Pause::Retrying(_) => {
+                    self.status.send_replace(RegistrationStatus::Pending);
+                    // A write that is still in flight either precedes the revocation, or fails for lack of its lease.
+                    let failure = self.revoke_lease().await.err();
+                    if let Some(error) = failure.as_ref().filter(|_| !is_failing) {
+                        log::warn!("failed to remove key {}, retrying: {error}", self.first_key());
+                    }
+                    is_failing = failure.is_some();
+                    pause.send_modify(|pause| {
+                        if *pause != Pause::Off {
+                            *pause = failure.map_or(Pause::Removed, Pause::Retrying);
+                        }
+                    });
+                    if is_failing {
+                        sleep(ROUND_INTERVAL).await;
+                    }
+                }
+            }
+        }
     }
 
     /// Registers the keys, and registers them again whenever the lease ends or a key changes. Runs until the future is

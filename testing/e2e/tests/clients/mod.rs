@@ -2,6 +2,7 @@
 
 mod addresses;
 mod cache;
+mod checks;
 mod cli;
 mod configuration;
 mod coordination;

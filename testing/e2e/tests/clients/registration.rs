@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use muster_client::{Client, Entry, Error, Registration, RegistrationStatus};
+use muster_client::{Client, Entry, Error, ErrorCode, Registration, RegistrationStatus};
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, Process, binaries, eventually};
@@ -14,12 +14,12 @@ use tokio::time::timeout;
 /// A TTL that never passes in a test, so that neither an expiry nor a renewal can explain what the test sees.
 const LONG: Duration = Duration::from_secs(3_600);
 
-async fn wait_for_value(client: &Client, key: &str, value: &str) -> Entry {
+pub(super) async fn wait_for_value(client: &Client, key: &str, value: &str) -> Entry {
     let read = async || client.get(key).await.ok()?.filter(|entry| entry.value == value);
     eventually(&format!("{key} is {value}"), SOON, read).await
 }
 
-async fn wait_until_absent(client: &Client, key: &str) {
+pub(super) async fn wait_until_absent(client: &Client, key: &str) {
     eventually(&format!("{key} is absent"), SOON, async || client.get(key).await.ok()?.is_none().then_some(())).await;
 }
 
@@ -71,6 +71,38 @@ async fn a_successor_keeps_the_key_and_a_predecessor_stands_by() {
         let event = timeout(SOON, events.try_next()).await.unwrap().unwrap().unwrap();
         assert_eq!(event.value(), expected.map(str::as_bytes));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_registration_has_no_keys_and_leaves_them_to_a_successor() {
+    let mut cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let refused = client.register("s", vec![0; 3 << 20]).paused().await.unwrap_err();
+    assert_eq!(refused.code(), Some(ErrorCode::TooLarge));
+    let mut events = client.watch_key("s").await.unwrap();
+    let first = client.register("s", "first").ttl(LONG).paused().await.unwrap();
+    first.pause().await.unwrap();
+    assert_eq!(first.status(), RegistrationStatus::Paused);
+    first.resume();
+    timeout(SOON, first.registered()).await.unwrap().unwrap();
+    first.pause().await.unwrap();
+    assert_eq!(client.get("s").await.unwrap(), None);
+
+    let second = client.register("s", "second").ttl(LONG).await.unwrap();
+    first.resume();
+    wait_for_status(&first, RegistrationStatus::Superseded).await;
+    second.deregister().await.unwrap();
+    for expected in [Some("first"), None, Some("second"), None, Some("first")] {
+        let event = timeout(SOON, events.try_next()).await.unwrap().unwrap().unwrap();
+        assert_eq!(event.value(), expected.map(str::as_bytes));
+    }
+
+    // A pause that fails in an outage still removes the keys afterwards.
+    cluster.nodes[0].kill();
+    first.pause().await.unwrap_err();
+    assert_eq!(first.status(), RegistrationStatus::Paused);
+    cluster.nodes[0].start().await;
+    wait_until_absent(&client, "s").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,8 +8,10 @@ use futures_util::FutureExt;
 use muster_client::api::quantity::Span;
 use muster_client::{Client, RegistrationBuilder};
 use rustix::process::Signal;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use super::checks::{Checks, Monitor};
 use crate::child::{GracePeriod, KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
 use crate::failure::{Failure, Status};
 
@@ -17,11 +19,15 @@ use crate::failure::{Failure, Status};
 ///
 /// Writes the keys under one lease, runs the command, removes the keys, and exits with the command's status. Keys that
 /// are lost or deleted meanwhile are written again. The command starts and keeps running even if the cluster is down.
+///
+/// With checks, the keys appear once all checks have passed, and exist only while they pass. The command keeps running
+/// whatever the checks and the drain file say. Each change is logged with its reason.
 #[derive(Debug, Args)]
 #[command(override_usage = "muster register [OPTIONS] <KEY> <VALUE> [<KEY> <VALUE>]... -- <COMMAND>...")]
 #[command(after_help = "Examples:
   muster register services/web/1 10.0.0.7:80 -- ./server
   muster register web/1/host 10.0.0.7 web/1/port 80 -- ./server
+  muster register --check http://10.0.0.7/up --drain-file /run/web.drain web/1 10.0.0.7 -- ./server
 
 SIGTERM, SIGINT and SIGQUIT remove the keys first, and are then passed on to the command.
 If several processes register the same key, the last one to start holds it.")]
@@ -40,11 +46,18 @@ pub(crate) struct Register {
     /// The command to run
     #[arg(required = true, last = true)]
     command: Vec<OsString>,
+
+    #[command(flatten)]
+    checks: Checks,
 }
 
 impl Register {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
-        let registering = self.build_registration(client)?;
+        let mut registering = self.build_registration(client)?;
+        let monitor = Monitor::new(self.checks.clone())?;
+        if monitor.initial_objections() > 0 {
+            registering = registering.paused();
+        }
         let mut signals = TerminationSignals::install_handlers()?;
         let registration = tokio::select! {
             registration = registering.into_future() => registration?,
@@ -52,10 +65,19 @@ impl Register {
         };
 
         let ttl = self.ttl;
-        let deregister = async move {
+        let (stop, stopped) = oneshot::channel::<()>();
+        let task = tokio::spawn(async move {
+            tokio::select! {
+                () = monitor.run(&registration) => {}
+                _ = stopped => {}
+            }
             if let Err(error) = registration.deregister().await {
                 log::warn!("failed to deregister the keys, which will expire within {ttl}: {error}");
             }
+        });
+        let deregister = async move {
+            drop(stop);
+            let _: Result<_, _> = task.await;
         };
         let deregister = deregister.shared();
         let ran = self.run_command(&mut signals, deregister.clone()).await;
