@@ -14,6 +14,7 @@ class _Options(TypedDict, total=False):
     lease: HasLeaseId | str | None
     keep_ttl: bool
     content_type: str | None
+    message: str | None
     idempotency_key: str | None
     timeout: Duration | None
 

@@ -26,6 +26,7 @@ def update(
     function: Callable[[Entry | None], Value],
     *,
     ttl: Duration | None = None,
+    message: str | None = None,
     timeout: Duration | None = None,
 ) -> Steps[PutResult]:
     """Replaces a key's value with the result of `function`, atomically. The key keeps its expiry and its content type.
@@ -37,6 +38,7 @@ def update(
         key: The key.
         function: Takes the current entry, or `None` if the key is absent. If it raises, nothing is written.
         ttl: The TTL of the key if this call creates it.
+        message: As for `put`.
         timeout: The seconds for all rounds together. By default, the client's timeout.
 
     Raises:
@@ -45,6 +47,7 @@ def update(
     """
     engine = client._engine
     ttl = None if ttl is None else arguments.check_ttl(ttl)
+    message = kv.check_message(message)
     seconds = kv.optional_timeout(timeout) or engine.cluster.settings.timeout
     deadline = now() + seconds
     # A round with too little time would turn a clean failure into an unknown outcome.
@@ -69,6 +72,7 @@ def update(
                     if_revision=entry.modify_revision,
                     content_type=entry.content_type,
                     keep_ttl=expires,
+                    message=message,
                 )
             elif expires and ttl is None:
                 raise ConditionFailedError(
@@ -76,7 +80,7 @@ def update(
                     "create it again"
                 )
             else:
-                write = kv.put(key, function(None), if_absent=True, ttl=ttl)
+                write = kv.put(key, function(None), if_absent=True, ttl=ttl, message=message)
             try:
                 return (yield from send(write, cluster_id))
             except ConditionFailedError:
@@ -95,7 +99,13 @@ def update(
 
 
 def increment(
-    client: EngineUser, key: Key, by: int = 1, *, ttl: Duration | None = None, timeout: Duration | None = None
+    client: EngineUser,
+    key: Key,
+    by: int = 1,
+    *,
+    ttl: Duration | None = None,
+    message: str | None = None,
+    timeout: Duration | None = None,
 ) -> Steps[int]:
     """Adds `by` to the decimal integer in a key, and returns the sum.
 
@@ -111,7 +121,7 @@ def increment(
     request = Request(
         method="POST",
         path=f"/increment/{arguments.quote_key(key)}",
-        query={"by": by, **arguments.format_expiry(ttl, None)},
+        query={"by": by, **arguments.format_expiry(ttl, None), "message": kv.check_message(message)},
         kind=Kind.WRITE,
         to_leader=True,
         timeout=kv.optional_timeout(timeout),

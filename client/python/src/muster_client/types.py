@@ -76,8 +76,9 @@ class _Event:
         key: The key.
         revision: The revision of the change. The changes of one transaction share a revision.
         previous: The key before the change, if it existed and the watch has `previous=True`.
-        time: When the leader accepted the write. Only `history` fills it in, and only if it is known.
+        time: When the leader accepted the write. `history` and a watch with `authors=True` fill it in, if it is known.
         author: Who made the change: a user's name, `(anonymous)` or `(lease expired)`. It is filled in like `time`.
+        message: Why the change was made. It is filled in like `time`, if a rule keeps the versions of the key.
         expired: Whether the key was deleted because its lease or TTL expired. A revoked lease does not count.
     """
 
@@ -86,6 +87,7 @@ class _Event:
     previous: Entry | None
     time: datetime | None
     author: str | None = None
+    message: str | None = None
     expired: bool = False
 
 

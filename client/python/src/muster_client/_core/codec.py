@@ -129,6 +129,7 @@ def event_from_json(event: Json) -> Event:
         # Python 3.10 does not parse the suffix `Z`.
         "time": datetime.fromisoformat(event["time"].replace("Z", "+00:00")) if "time" in event else None,
         "author": event.get("author"),
+        "message": event.get("message"),
         "expired": event.get("expired", False),
     }
     return PutEvent(entry=entry, **fields) if event["type"] == "put" else DeleteEvent(**fields)

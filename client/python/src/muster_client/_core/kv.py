@@ -1,5 +1,7 @@
 """The requests for single keys and prefixes. Both clients offer these functions as methods."""
 
+import re
+
 from ..errors import InvalidArgumentError
 from ..types import DeleteResult, Duration, Entry, Key, PutResult, ReadConsistency, Value
 from . import arguments, codec
@@ -7,6 +9,7 @@ from .arguments import HasLeaseId
 from .messages import Kind, Request, Response
 
 MAX_IDEMPOTENCY_KEY = 128
+MAX_MESSAGE = 200
 
 
 def get(
@@ -74,6 +77,7 @@ def put(
     lease: HasLeaseId | str | None = None,
     keep_ttl: bool = False,
     content_type: str | None = None,
+    message: str | None = None,
     idempotency_key: str | None = None,
     timeout: Duration | None = None,
 ) -> Request[PutResult]:
@@ -90,6 +94,8 @@ def put(
         lease: Deletes the key when this lease ends.
         keep_ttl: Keeps the key's TTL or lease, instead of `ttl` or `lease`. The key must exist.
         content_type: The media type that readers receive, such as `application/json`.
+        message: Why the change is made, in one line of up to 200 bytes. The history shows it if a rule keeps the
+            versions of the key.
         idempotency_key: For ten minutes, the same write with the same key returns the first outcome and changes
             nothing, even if another process sends it. Up to 128 printable ASCII characters.
 
@@ -104,7 +110,7 @@ def put(
     return Request(
         method="PUT",
         path=f"/kv/{arguments.quote_key(key)}",
-        query={**arguments.format_expiry(ttl, lease), "keep_ttl": bool(keep_ttl)},
+        query={**arguments.format_expiry(ttl, lease), "keep_ttl": bool(keep_ttl), "message": check_message(message)},
         headers=headers,
         body=body,
         kind=Kind.WRITE,
@@ -119,6 +125,7 @@ def delete(
     *,
     if_revision: int | None = None,
     if_exists: bool = False,
+    message: str | None = None,
     idempotency_key: str | None = None,
     timeout: Duration | None = None,
 ) -> Request[DeleteResult]:
@@ -128,6 +135,7 @@ def delete(
         key: The key.
         if_revision: Deletes only if the key was last modified at this revision.
         if_exists: Raises `ConditionFailedError` if the key is absent.
+        message: As for `put`.
         idempotency_key: As for `put`.
 
     Raises:
@@ -136,6 +144,7 @@ def delete(
     return Request(
         method="DELETE",
         path=f"/kv/{arguments.quote_key(key)}",
+        query={"message": check_message(message)},
         headers=_condition_headers(if_revision, False, if_exists) | idempotency_headers(idempotency_key),
         kind=Kind.WRITE,
         to_leader=True,
@@ -145,20 +154,26 @@ def delete(
 
 
 def delete_prefix(
-    prefix: Key, *, all: bool = False, idempotency_key: str | None = None, timeout: Duration | None = None
+    prefix: Key,
+    *,
+    all: bool = False,
+    message: str | None = None,
+    idempotency_key: str | None = None,
+    timeout: Duration | None = None,
 ) -> Request[DeleteResult]:
     """Deletes all keys that start with `prefix`, atomically.
 
     Args:
         prefix: The prefix.
         all: Confirms an empty prefix, which matches every key.
+        message: As for `put`.
         idempotency_key: As for `put`.
     """
     encoded = check_prefix_to_delete(prefix, all)
     return Request(
         method="DELETE",
         path="/kv",
-        query={"prefix": encoded, "all": not encoded},
+        query={"prefix": encoded, "all": not encoded, "message": check_message(message)},
         headers=idempotency_headers(idempotency_key),
         kind=Kind.WRITE,
         to_leader=True,
@@ -173,6 +188,19 @@ def check_prefix_to_delete(prefix: Key, all: bool) -> bytes:
     if not encoded and not all:
         raise InvalidArgumentError("an empty prefix matches every key; confirm it with all=True")
     return encoded
+
+
+def check_message(message: str | None) -> str | None:
+    """Returns the message of a write, or `None` if it is empty."""
+    if message is None:
+        return None
+    if not isinstance(message, str):
+        raise TypeError(f"message must be a str, not {type(message).__name__}")
+    if re.search(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]", message) or len(message.encode()) > MAX_MESSAGE:
+        raise InvalidArgumentError(
+            f"a message must be one line of up to {MAX_MESSAGE} bytes of UTF-8, without control characters"
+        )
+    return message or None
 
 
 def freshness_query(

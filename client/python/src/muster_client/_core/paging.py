@@ -106,7 +106,7 @@ def history(
     consistency: ReadConsistency | None = None,
     timeout: Duration | None = None,
 ) -> Request[Chunk[Event]]:
-    """Iterates over the changes of a key that the history still has, newest first.
+    """Iterates over the changes of a key that the history or its kept versions still have, newest first.
 
     Pages are fetched as the iteration proceeds, so the iteration raises the errors of `get`.
 

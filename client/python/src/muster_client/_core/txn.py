@@ -10,7 +10,7 @@ from ..types import DeleteResult, Duration, Entry, Key, Page, PutResult, TxnResu
 from . import arguments, codec
 from .arguments import HasLeaseId
 from .codec import Json
-from .kv import check_prefix_to_delete, idempotency_headers, optional_timeout
+from .kv import check_message, check_prefix_to_delete, idempotency_headers, optional_timeout
 from .messages import Kind, Request, Response
 from .paging import MAX_PAGE_SIZE
 
@@ -143,6 +143,7 @@ def txn(
     when: Iterable[Condition] = (),
     then: Iterable[Operation] = (),
     otherwise: Iterable[Operation] = (),
+    message: str | None = None,
     idempotency_key: str | None = None,
     timeout: Duration | None = None,
 ) -> Request[TxnResult]:
@@ -152,6 +153,7 @@ def txn(
         when: The conditions. A false condition is not an error: see `TxnResult.succeeded`.
         then: The operations to run if all conditions hold. Each one sees the writes before it.
         otherwise: The operations to run if a condition does not hold.
+        message: As for `put`.
         idempotency_key: As for `put`.
 
     Raises:
@@ -168,6 +170,7 @@ def txn(
     return Request(
         method="POST",
         path="/txn",
+        query={"message": check_message(message)},
         headers={"content-type": "application/json", **idempotency_headers(idempotency_key)},
         body=json.dumps(body).encode(),
         kind=Kind.READ if only_reads else Kind.WRITE,

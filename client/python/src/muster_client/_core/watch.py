@@ -44,12 +44,15 @@ class WatchCursor:
         cluster_id: The cluster that the revisions belong to.
     """
 
-    def __init__(self, keys: Mapping[str, bytes], start_revision: int | None, previous: bool) -> None:
+    def __init__(
+        self, keys: Mapping[str, bytes], start_revision: int | None, previous: bool, authors: bool = False
+    ) -> None:
         if start_revision is not None:
             arguments.check_integer("start_revision", start_revision, minimum=1)
         self.cluster_id: str | None = None
         self._keys = keys
         self._previous = previous
+        self._authors = authors
         # The first revision that is not completely delivered, and how many events from there on are.
         self._resume_from = start_revision
         self._delivered = 0
@@ -58,7 +61,7 @@ class WatchCursor:
     def connect_request(self, *, in_background: bool, is_relaxed: bool = False) -> Request[None]:
         """Returns the request that starts or resumes the watch."""
         progress = arguments.format_duration(RELAXED_PROGRESS_INTERVAL if is_relaxed else PROGRESS_INTERVAL)
-        options: dict[str, bool | str] = {"previous": self._previous, "progress": progress}
+        options: dict[str, bool | str] = {"previous": self._previous, "authors": self._authors, "progress": progress}
         return Request(
             path="/watch",
             query={**self._keys, **options, "start_revision": self._resume_from},
@@ -158,7 +161,9 @@ class WatchCursor:
         return NoResponseError(self._endpoint, reason, was_sent=True)
 
 
-def watch_prefix(prefix: Key = "", *, start_revision: int | None = None, previous: bool = False) -> WatchCursor:
+def watch_prefix(
+    prefix: Key = "", *, start_revision: int | None = None, previous: bool = False, authors: bool = False
+) -> WatchCursor:
     """Watches the keys that start with `prefix`, and delivers each event once, in revision order.
 
     Once it is connected, the watch reconnects by itself, to any node and for as long as it takes.
@@ -168,21 +173,29 @@ def watch_prefix(prefix: Key = "", *, start_revision: int | None = None, previou
         start_revision: The first revision to deliver. To follow a listing without a gap, pass its revision plus one.
             By default, the watch begins with the next write.
         previous: Includes each key's state before the change.
+        authors: Includes the author and the time of each change, and its message if a rule keeps that.
 
     Raises:
         CompactedError: The history no longer has `start_revision`.
         UnavailableError: No node accepted the watch within the client's timeout.
     """
-    return WatchCursor({"prefix": arguments.encode_prefix(prefix)}, start_revision, previous)
+    return WatchCursor({"prefix": arguments.encode_prefix(prefix)}, start_revision, previous, authors)
 
 
-def watch_key(key: Key, *, start_revision: int | None = None, previous: bool = False) -> WatchCursor:
+def watch_key(
+    key: Key, *, start_revision: int | None = None, previous: bool = False, authors: bool = False
+) -> WatchCursor:
     """Watches one key, like `watch_prefix`."""
-    return WatchCursor({"key": arguments.encode_key(key)}, start_revision, previous)
+    return WatchCursor({"key": arguments.encode_key(key)}, start_revision, previous, authors)
 
 
 def watch_range(
-    start: Key, end: Key | None = None, *, start_revision: int | None = None, previous: bool = False
+    start: Key,
+    end: Key | None = None,
+    *,
+    start_revision: int | None = None,
+    previous: bool = False,
+    authors: bool = False,
 ) -> WatchCursor:
     """Watches the keys from `start` up to but excluding `end`, like `watch_prefix`."""
     keys = {"start": arguments.encode_prefix(start)}
@@ -190,4 +203,4 @@ def watch_range(
         keys["end"] = arguments.encode_prefix(end)
         if keys["end"] <= keys["start"]:
             raise InvalidArgumentError(f"the range is empty, because its end {end!r} is not after its start {start!r}")
-    return WatchCursor(keys, start_revision, previous)
+    return WatchCursor(keys, start_revision, previous, authors)
