@@ -36,7 +36,7 @@ pub struct KeyGroup {
     pub stored: DataSize,
 }
 
-/// An amount of live data.
+/// An amount of data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -45,6 +45,17 @@ pub struct DataSize {
     pub keys: u64,
     /// The total size of the keys and their values in bytes, not counting replicas or the history.
     pub bytes: u64,
+    /// With `history=true`, the size of the kept versions, apart from the current values; absent if it is 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub kept_bytes: u64,
+    /// With `history=true`, the size of the changes in the responding node's history; absent if it is 0. A large value
+    /// that is also kept counts twice, although it is stored once.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub history_bytes: u64,
+}
+
+fn is_zero(bytes: &u64) -> bool {
+    *bytes == 0
 }
 
 /// Response to `GET /cluster/traffic`: the requests for keys at all nodes, in the last ten seconds. Without the role

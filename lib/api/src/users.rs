@@ -41,7 +41,7 @@ pub struct Identity {
     pub roles: BTreeSet<String>,
     /// The permissions of those roles; empty if `root` is true.
     pub permissions: Vec<Permission>,
-    /// Whether anything has been written to the ring.
+    /// Whether any client has used the ring.
     pub ring_used: bool,
 }
 

@@ -6,18 +6,22 @@
 //! c <name>                     a value of the replicated configuration
 //! e <u64 log time> <u64 lease> empty: the leases of the keys with a TTL, by their deadlines
 //! g <u64 lease>                empty: all other leases, which a node loads at its start
+//! h <key>                      the list of a key's kept changes (postcard), see `model/kept.rs`
 //! i <idempotency key>          digest, outcome and log time of its write (postcard)
 //! k <key>                      the latest version of a key, see `encode_key_row`; or its stub
 //! l <u64 lease>                a lease (postcard)
 //! m applied                    the applied position (postcard)
+//! m kept                       the rules for kept versions (postcard)
 //! m landmarks                  the landmarks of the applied entries (postcard)
 //! m layout                     the layout of the ring (postcard)
 //! m membership                 the membership, as encoded by the Raft layer
 //! m users                      all users and roles (postcard)
 //! m values                     u64: the end of the value log
+//! n <u64 !revision> <key>      the message of a kept change
 //! o <u64 lease> <key>          empty: the keys of a lease that has had several
 //! s <u128 session> <u64 n>     settled below, log time, outcomes of the writes 32 n to 32 n + 31 (postcard)
 //! t <u64 log time> <idem. key> empty: an index for finding expired idempotency keys
+//! v <u64 !revision> <key>      the row or stub that a kept change has written; empty for a delete
 //! w <u64 !revision>            the wall-clock time from this revision on (postcard), see `history/times.rs`
 //! x <key>                      u64 revision and u64 address of the last delete of a key
 //! ```
@@ -41,12 +45,15 @@ pub(crate) const CONFIGURATION: u8 = b'c';
 pub(crate) const AUTHORS: u8 = b'a';
 pub(crate) const DEADLINE: u8 = b'e';
 pub(crate) const GRANTED: u8 = b'g';
+pub(crate) const KEPT_LIST: u8 = b'h';
 pub(crate) const IDEMPOTENCY: u8 = b'i';
 pub(crate) const KEY: u8 = b'k';
 pub(crate) const LEASE: u8 = b'l';
+pub(crate) const KEPT_MESSAGE: u8 = b'n';
 pub(crate) const LEASED: u8 = b'o';
 pub(crate) const SESSION: u8 = b's';
 pub(crate) const EXPIRY: u8 = b't';
+pub(crate) const KEPT_VERSION: u8 = b'v';
 pub(crate) const TIME: u8 = b'w';
 pub(crate) const DELETED: u8 = b'x';
 /// The prefix of a record's row in the ring's tree, which has its own families otherwise.
@@ -56,6 +63,8 @@ pub(crate) const RING_RECORD: u8 = b'd';
 pub(crate) const APPLIED: &[u8] = b"mapplied";
 /// The row of the cluster version, which is stored as a setting in the replicated configuration.
 pub(crate) const CLUSTER_VERSION: &[u8] = b"cversion";
+/// The row of the rules for kept versions.
+pub(crate) const KEEP_RULES: &[u8] = b"mkept";
 /// The row of the ring's layout.
 pub(crate) const LAYOUT: &[u8] = b"mlayout";
 /// The row of the users and roles.
@@ -269,6 +278,17 @@ pub(crate) fn is_obsolete_deletion(name: &[u8], value: &[u8], history_start: u64
 /// Builds a row name from the prefix byte of a row family, such as [`KEY`], and a name within that family.
 pub(crate) fn row_name(family: u8, name: impl AsRef<[u8]>) -> Vec<u8> {
     [&[family], name.as_ref()].concat()
+}
+
+/// Returns the name of a kept change's row in the family [`KEPT_VERSION`] or [`KEPT_MESSAGE`]. The newest come first.
+pub(crate) fn kept_row_name(family: u8, revision: u64, key: &[u8]) -> Vec<u8> {
+    [&[family][..], &(!revision).to_be_bytes(), key].concat()
+}
+
+/// Parses a name built by [`kept_row_name`] into the revision and the key.
+pub(crate) fn parse_kept_row_name(row: &[u8]) -> Option<(u64, &[u8])> {
+    let (inverted, key) = row.get(1..)?.split_first_chunk()?;
+    Some((!u64::from_be_bytes(*inverted), key))
 }
 
 /// Returns the name of a lease's row.

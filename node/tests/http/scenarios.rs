@@ -121,6 +121,11 @@ fn history() {
 }
 
 #[test]
+fn versions() {
+    play("versions");
+}
+
+#[test]
 fn transactions() {
     play("transactions");
 }

@@ -25,6 +25,8 @@ pub struct Configuration {
     pub peer_keys: bool,
     /// Whether the nodes run the next release, which only the simulation knows, with `--hold-version`.
     pub held_version: bool,
+    /// Whether a rule keeps the last versions of all keys. A held version does not allow that.
+    pub kept_versions: bool,
 }
 
 /// Gives all nodes a secret from their next start on.
@@ -43,6 +45,7 @@ impl Configuration {
             hasher.finish() as usize % choices
         };
         let nodes = NODE_COUNTS[draw("nodes", NODE_COUNTS.len())];
+        let held_version = draw("held version", 3) == 0;
         Self {
             nodes,
             // Larger runs would be slow.
@@ -50,13 +53,22 @@ impl Configuration {
             ring: draw("ring", 4) > 0,
             archive: draw("archive", 2) == 0,
             peer_keys: draw("peer keys", 2) == 0,
-            held_version: draw("held version", 3) == 0,
+            held_version,
+            kept_versions: !held_version && draw("kept versions", 3) > 0,
         }
     }
 
     /// Returns the configuration of this many nodes with ring data, and without other features.
     pub fn plain(nodes: usize) -> Self {
-        Self { nodes, replicas: 0, ring: true, archive: false, peer_keys: false, held_version: false }
+        Self {
+            nodes,
+            replicas: 0,
+            ring: true,
+            archive: false,
+            peer_keys: false,
+            held_version: false,
+            kept_versions: false,
+        }
     }
 
     /// Returns the peer keys, of which there may be none.
@@ -89,6 +101,8 @@ impl Configuration {
             archive: status.archive.is_some(),
             peer_keys: has_keys == Some(true),
             held_version: status.holds_upgrade,
+            // `kept::check_against_record` fails without the rule.
+            kept_versions: self.kept_versions,
         };
         if found == self { Ok(()) } else { Err(format!("the cluster runs as {found:?}")) }
     }

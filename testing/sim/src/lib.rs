@@ -22,6 +22,7 @@ pub mod configuration;
 pub mod course;
 pub mod evidence;
 pub mod faults;
+pub mod kept;
 pub mod layouts;
 pub mod operator;
 pub mod recorder;

@@ -23,7 +23,7 @@ use crate::faults::{ALL, ActiveFault, Fault, isolate, repair};
 use crate::ring::{RingClient, are_equal, copies, unserved};
 use crate::ring_faults::{RingFaults, Situation};
 use crate::scene::{set_setting, spawn};
-use crate::watchdog;
+use crate::{kept, watchdog};
 
 /// After a fault, every node must accept writes within this time. The torture test has the same limit.
 const RECOVERY_LIMIT: Millis = 30_000;
@@ -202,6 +202,9 @@ impl Run {
             // Scrub and compare throughout the run, so that the checks meet every fault.
             set_setting(&mut self.cluster, "check_interval", "10s")?;
         }
+        if self.configuration.kept_versions {
+            kept::keep_all_keys(&mut self.cluster)?;
+        }
         for number in 0..self.client_count() {
             let control = match plan.control {
                 Some(Control::Client(control)) => Some(control),
@@ -246,6 +249,9 @@ impl Run {
             self.wait_until_verified()?;
             let configuration = self.configuration;
             self.wait_until("the drawn configuration", |cluster| configuration.check(cluster))?;
+            if configuration.kept_versions {
+                kept::check_against_record(&mut self.cluster)?;
+            }
         }
         spawn(&self.cluster, self.ring_client(self.client_count()).read_all()).try_wait(&mut self.cluster)?;
         self.ring.check(&mut self.cluster)

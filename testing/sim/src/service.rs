@@ -154,7 +154,9 @@ async fn perform(keyspace: &Keyspace, call: Call) -> Seen {
 async fn write(keyspace: &Keyspace, operation: model::Operation, again: Option<String>, digest: u64) -> Seen {
     let mark = again.map(|key| RetryId::Key(Idempotency { key, digest }));
     let clears = matches!(operation, model::Operation::DeletePrefix(_));
-    match keyspace.write(operation, Origin { author: Author::Anonymous, mark }, TIMEOUT).await {
+    let has_message = digest.is_multiple_of(2) && keyspace.cluster_version() >= model::ClusterVersion::V9;
+    let message = has_message.then(|| format!("{digest:x}").into());
+    match keyspace.write(operation, Origin { author: Author::Anonymous, mark, message }, TIMEOUT).await {
         Ok(Written { revision, existed }) if clears => Seen::Cleared { revision, deleted: existed },
         Ok(Written { revision, existed }) => Seen::Wrote { revision, existed: existed > 0 },
         Err(WriteError::ConditionFailed { current }) => Seen::Refused { current },

@@ -7,6 +7,7 @@ mod crash_points;
 mod distance;
 mod evidence;
 mod heartbeats;
+mod kept_versions;
 mod late_uploads;
 mod layouts;
 mod lost_majority;

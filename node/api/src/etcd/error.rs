@@ -140,9 +140,11 @@ impl ToStatus for Rejection {
             Rejection::NoKey => Status::NO_KEY,
             Rejection::Compacted { .. } => Status::COMPACTED,
             Rejection::Future { .. } => Status::FUTURE,
-            Rejection::TooManyKeys | Rejection::LeaseOfAKey(_) | Rejection::Increment { .. } => {
-                Status::new(Code::FailedPrecondition, self.to_string())
-            }
+            Rejection::TooManyKeys
+            | Rejection::NoKeepRule
+            | Rejection::TooManyKeepRules
+            | Rejection::LeaseOfAKey(_)
+            | Rejection::Increment { .. } => Status::new(Code::FailedPrecondition, self.to_string()),
             Rejection::TooManyLeases => Status::new(Code::ResourceExhausted, self.to_string()),
             Rejection::Users(error) => error.to_status(),
             Rejection::Denied(error) => error.to_status(),
@@ -154,6 +156,7 @@ impl ToStatus for ReadError {
     fn to_status(self) -> Status {
         match self {
             ReadError::Rejected(rejection) => rejection.to_status(),
+            ReadError::UnknownVersion { .. } => Status::COMPACTED,
             ReadError::Time(why) => Status::new(Code::OutOfRange, why.to_string()),
             ReadError::TooLarge(why) => Status::new(Code::ResourceExhausted, why),
             ReadError::Overloaded | ReadError::NoMemory | ReadError::Interrupted => Status::OVERLOADED,

@@ -221,8 +221,10 @@ impl From<TooManyStreams> for ApiError {
 impl From<Rejection> for ApiError {
     fn from(rejection: Rejection) -> Self {
         let (code, oldest_revision) = match rejection {
-            Rejection::NoLease(_) | Rejection::NoKey => (ErrorCode::NotFound, None),
-            Rejection::LeaseExists(_) | Rejection::LeaseOfAKey(_) => (ErrorCode::Conflict, None),
+            Rejection::NoLease(_) | Rejection::NoKey | Rejection::NoKeepRule => (ErrorCode::NotFound, None),
+            Rejection::LeaseExists(_) | Rejection::LeaseOfAKey(_) | Rejection::TooManyKeepRules => {
+                (ErrorCode::Conflict, None)
+            }
             Rejection::Users(
                 UserError::NoUser | UserError::NoRole | UserError::RoleNotGranted | UserError::PermissionNotGranted,
             ) => (ErrorCode::NotFound, None),
@@ -337,6 +339,9 @@ impl From<ReadError> for ApiError {
         let message = error.to_string();
         match error {
             ReadError::Rejected(rejection) => rejection.into(),
+            ReadError::UnknownVersion { oldest, .. } => {
+                Self { oldest_revision: Some(oldest), ..Self::new(ErrorCode::Compacted, message) }
+            }
             ReadError::Time(_) => Self::bad_request(message),
             ReadError::TooLarge(_) => Self::new(ErrorCode::TooLarge, message),
             ReadError::Overloaded | ReadError::NoMemory | ReadError::Interrupted => {

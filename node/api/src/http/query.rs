@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix_web::HttpRequest;
@@ -10,6 +11,7 @@ use muster_api::key::MAX_STORED_KEY;
 use muster_api::kv::{Consistency, DEFAULT_PAGE, MAX_PAGE};
 use muster_api::quantity::Span;
 use muster_api::time::Time;
+use muster_api::versions::{InvalidMessage, check_message};
 use muster_store::model::Freshness;
 use percent_encoding::percent_decode;
 use smallvec::SmallVec;
@@ -151,8 +153,17 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// Removes the `time` parameter and parses it as an age or a timestamp.
-    pub(super) fn take_time(&mut self) -> Result<Option<Time>, ApiError> {
+    /// Removes the `message` parameter of a write. An empty message counts as none.
+    pub(super) fn take_message(&mut self) -> Result<Option<Arc<str>>, ApiError> {
+        let Some(bytes) = self.take_bytes("message").filter(|bytes| !bytes.is_empty()) else { return Ok(None) };
+        match str::from_utf8(&bytes).ok().filter(|text| check_message(text).is_ok()) {
+            Some(text) => Ok(Some(text.into())),
+            None => Err(ApiError::bad_request(InvalidMessage.to_string())),
+        }
+    }
+
+    /// Removes the parameter `name` and parses it as an age or a timestamp.
+    pub(super) fn take_time(&mut self, name: &'static str) -> Result<Option<Time>, ApiError> {
         let parse = |text: Cow<'_, str>| {
             // An unescaped `+01:00` arrives as ` 01:00`.
             let with_plus = match text.rsplit_once(' ') {
@@ -160,14 +171,14 @@ impl<'a> Query<'a> {
                 _ => String::new(),
             };
             let time = Time::from_str(&text).or_else(|why| Time::from_str(&with_plus).map_err(|_| why));
-            time.map_err(|why| invalid_parameter("time", &text, &why.to_string()))
+            time.map_err(|why| invalid_parameter(name, &text, &why.to_string()))
         };
-        self.take_text("time").map(parse).transpose()
+        self.take_text(name).map(parse).transpose()
     }
 
     /// Removes and parses the `revision` and `time` parameters, which are mutually exclusive.
     pub(super) fn take_revision_or_time(&mut self) -> Result<(Option<u64>, Option<Time>), ApiError> {
-        match (self.take_number("revision")?, self.take_time()?) {
+        match (self.take_number("revision")?, self.take_time("time")?) {
             (Some(_), Some(_)) => Err(ApiError::bad_request("`time` cannot be combined with `revision`")),
             either => Ok(either),
         }
@@ -345,7 +356,7 @@ mod tests {
 
     #[test]
     fn the_plus_sign_of_an_offset_needs_no_escape() {
-        let time = |query| Query::parse(query).unwrap().take_time().map(|time| time.unwrap().to_string()).ok();
+        let time = |query| Query::parse(query).unwrap().take_time("time").map(|time| time.unwrap().to_string()).ok();
         assert_eq!(time("time=2027-01-05T15:51:54+01:00").unwrap(), "2027-01-05T14:51:54Z");
         assert_eq!(time("time=2027-01-05+15:51"), None);
     }

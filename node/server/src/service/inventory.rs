@@ -13,7 +13,7 @@ use muster_api::quantity::Span;
 use muster_api::usage::{DataSize, KeyGroup, MAX_ROWS, Usage};
 use muster_store::model::kv::keys::KeySet;
 use muster_store::model::tally::{Amount, Tally, directory_prefix_lengths};
-use muster_store::model::{Freshness, Keys, LeaseId, ReadError};
+use muster_store::model::{Cursor, Freshness, Keys, LeaseId, ReadError};
 use muster_store::state::{KeyRow, Reader};
 use tokio::time::{Instant, sleep};
 
@@ -32,6 +32,8 @@ const MAX_GROUP_NAME: usize = 1_024;
 
 /// One step of a scan of `/kv` reads this many keys, which takes a few milliseconds and bounds its memory.
 const KEYS_PER_STEP: usize = 4_096;
+/// The same for the events of the history.
+const EVENT_BYTES_PER_STEP: usize = 1 << 20;
 
 /// A long scan works for this time and then pauses as long, so that it takes at most half of a core.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
@@ -54,11 +56,13 @@ struct Grouping {
 
 /// The result of one step of a scan of `/kv`.
 #[derive(Default)]
-struct ScanStep {
+struct ScanStep<P> {
     groups: Vec<(Vec<u8>, DataSize)>,
-    /// The first key of the next step, or `None` at the end.
-    next: Option<Bytes>,
+    /// Where the next step begins, or `None` at the end.
+    next: Option<P>,
 }
+
+type CountStep<P> = fn(&Grouping, &Reader, &KeySet, Option<P>) -> Result<ScanStep<P>, ReadError>;
 
 /// Makes a long scan pause regularly.
 struct Pacer {
@@ -71,18 +75,43 @@ impl UsageCounter {
         Self { grouping: Grouping { prefix, depth }, groups: Tally::default(), total: DataSize::default() }
     }
 
-    /// Counts the keys and bytes in this node's copy of `/kv`, without loading large values.
-    pub async fn count_kv_usage(mut self, keyspace: &Keyspace, readable: KeySet) -> Result<Usage, ReadError> {
-        let mut rest = readable.intersect(&Keys::Prefix(self.grouping.prefix.clone().into()));
+    /// Counts the keys and bytes in this node's copy of `/kv`, without loading large values. With `with_history`, also
+    /// counts the kept versions and the history.
+    pub async fn count_kv_usage(
+        mut self,
+        keyspace: &Keyspace,
+        readable: KeySet,
+        with_history: bool,
+    ) -> Result<Usage, ReadError> {
+        let keys = readable.intersect(&Keys::Prefix(self.grouping.prefix.clone().into()));
+        self.count_in_steps(keyspace, &keys, Grouping::count_first_keys).await?;
+        if with_history {
+            self.count_in_steps(keyspace, &keys, Grouping::count_first_kept_lists).await?;
+            self.count_in_steps(keyspace, &keys, Grouping::count_last_events).await?;
+        }
+        Ok(self.into_usage())
+    }
+
+    /// Calls `count` on one snapshot after the other. It gets the position at which its previous step has ended.
+    async fn count_in_steps<P: Clone + Send + Sync + 'static>(
+        &mut self,
+        keyspace: &Keyspace,
+        keys: &KeySet,
+        count: CountStep<P>,
+    ) -> Result<(), ReadError> {
+        let mut position = None;
         let mut pacer = Pacer::new();
         loop {
-            let (grouping, keys) = (self.grouping.clone(), rest.clone());
-            let step = keyspace.read_local_snapshot(move |reader| grouping.count_first_keys(reader, &keys)).await?.data;
+            let (grouping, keys) = (self.grouping.clone(), keys.clone());
+            let read = move |reader: &Reader| count(&grouping, reader, &keys, position.clone());
+            let step = keyspace.read_local_snapshot(read).await?.data;
             for (group, stored) in step.groups {
                 self.add(group, stored);
             }
-            let Some(start) = step.next else { return Ok(self.into_usage()) };
-            rest = rest.intersect(&Keys::Range { start, end: None });
+            position = step.next;
+            if position.is_none() {
+                return Ok(());
+            }
             pacer.pause_if_due().await;
         }
     }
@@ -131,21 +160,22 @@ impl Grouping {
     }
 
     /// Counts as many of `keys` as one step allows. The keys of a group are adjacent.
-    fn count_first_keys(&self, reader: &Reader, keys: &KeySet) -> Result<ScanStep, ReadError> {
+    fn count_first_keys(
+        &self,
+        reader: &Reader,
+        keys: &KeySet,
+        start: Option<Bytes>,
+    ) -> Result<ScanStep<Bytes>, ReadError> {
         let mut step = ScanStep::default();
         let mut counted = 0;
-        for range in keys.ranges() {
+        for range in keys_from(keys, start).ranges() {
             reader.view_at_revision(None)?.scan(&range, None, |row| {
                 if counted == KEYS_PER_STEP {
                     step.next = Some(Bytes::copy_from_slice(row.key));
                     return Ok(Break(()));
                 }
                 counted += 1;
-                let (group, stored) = (self.group_of(row.key), size_of_key(row.key, row.value_len()));
-                match step.groups.last_mut() {
-                    Some((last, sum)) if last == group => sum.add(stored),
-                    Some(_) | None => step.groups.push((group.to_vec(), stored)),
-                }
+                step.add(self.group_of(row.key), size_of_key(row.key, row.value_len()));
                 Ok(Continue(()))
             })?;
             if step.next.is_some() {
@@ -154,6 +184,62 @@ impl Grouping {
         }
         Ok(step)
     }
+
+    /// Like [`Self::count_first_keys`], for their kept versions.
+    fn count_first_kept_lists(
+        &self,
+        reader: &Reader,
+        keys: &KeySet,
+        start: Option<Bytes>,
+    ) -> Result<ScanStep<Bytes>, ReadError> {
+        let mut step = ScanStep::default();
+        let mut counted = 0;
+        for range in keys_from(keys, start).ranges() {
+            reader.scan_kept_sizes(&range, |key, versions, kept_bytes| {
+                if counted >= KEYS_PER_STEP {
+                    step.next = Some(Bytes::copy_from_slice(key));
+                    return Break(());
+                }
+                counted += versions;
+                step.add(self.group_of(key), DataSize { kept_bytes, ..DataSize::default() });
+                Continue(())
+            })?;
+            if step.next.is_some() {
+                break;
+            }
+        }
+        Ok(step)
+    }
+
+    /// Counts as many events of `keys` as one step allows, from the position `before` backwards.
+    fn count_last_events(
+        &self,
+        reader: &Reader,
+        keys: &KeySet,
+        before: Option<Cursor>,
+    ) -> Result<ScanStep<Cursor>, ReadError> {
+        let mut step = ScanStep::default();
+        let prefix = Keys::Prefix(self.prefix.clone().into());
+        step.next = reader.scan_history_sizes(&prefix, before, EVENT_BYTES_PER_STEP, |key, history_bytes| {
+            if keys.contains(key) {
+                step.add(self.group_of(key), DataSize { history_bytes, ..DataSize::default() });
+            }
+        })?;
+        Ok(step)
+    }
+}
+
+impl<P> ScanStep<P> {
+    fn add(&mut self, group: &[u8], stored: DataSize) {
+        match self.groups.last_mut() {
+            Some((last, sum)) if last == group => sum.add(stored),
+            Some(_) | None => self.groups.push((group.to_vec(), stored)),
+        }
+    }
+}
+
+fn keys_from(keys: &KeySet, start: Option<Bytes>) -> KeySet {
+    keys.clone().intersect(&Keys::Range { start: start.unwrap_or_default(), end: None })
 }
 
 impl Pacer {
@@ -170,7 +256,7 @@ impl Pacer {
 }
 
 fn size_of_key(key: &[u8], value_len: usize) -> DataSize {
-    DataSize { keys: 1, bytes: (key.len() + value_len) as u64 }
+    DataSize { keys: 1, bytes: (key.len() + value_len) as u64, ..DataSize::default() }
 }
 
 /// Lists the locks in this node's copy of `/kv`. etcd's clients may create locks under any prefix, but the key of a lock

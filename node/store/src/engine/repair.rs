@@ -8,7 +8,7 @@ use crate::corruption::CorruptData;
 use crate::error::StateError;
 use crate::event_log::record::parse_records;
 use crate::files::media::Retries;
-use crate::rows;
+use crate::rows::{self, KEPT_VERSION};
 use crate::values::{BUFFER, CorruptValue, Pointer, Stub, ValueLogView};
 
 /// The most files that one search covers. Each has at most 16,384 values, so this bounds the size of the result.
@@ -22,7 +22,7 @@ impl CorruptValue {
 }
 
 impl Engine {
-    /// Lists the corrupt values that the keys or the history need, in the files that are marked as corrupt. Also clears
+    /// Lists the corrupt values that the keys, the kept versions or the history need, in the files that are marked as corrupt. Also clears
     /// the marks of the values that nothing needs any more. Reads all rows and events, and blocks.
     pub(crate) fn find_corrupt_values(&self) -> Result<Vec<CorruptValue>, StateError> {
         let marked = self.marked_values();
@@ -38,7 +38,11 @@ impl Engine {
 
         for row in snapshot.range(..) {
             let (name, stored) = row?;
-            search.check_row(&name[1..], &stored, None)?;
+            // The ring has no rows in this family.
+            match rows::parse_kept_row_name(&name).filter(|_| name[0] == KEPT_VERSION) {
+                Some((_, key)) => search.check_row(key, &stored, |value| value.is_kept_version = true)?,
+                None => search.check_row(&name[1..], &stored, |_| ())?,
+            }
             if self.is_closing() {
                 return Err(StateError::Closed);
             }
@@ -48,7 +52,7 @@ impl Engine {
             let bytes = events.read(address, BUFFER)?.ok_or(StateError::CorruptHistory)?;
             for record in parse_records(&bytes, address) {
                 let record = record.ok_or(StateError::CorruptHistory)?;
-                search.check_row(record.key, record.previous, Some(address))?;
+                search.check_row(record.key, record.previous, |value| value.replaced_at = Some(address))?;
                 address += record.size() as u64;
             }
         }
@@ -89,14 +93,21 @@ impl CorruptValueSearch<'_> {
         self.files.iter().any(|file| file.contains(&address))
     }
 
-    fn check_row(&mut self, key: &[u8], stored: &[u8], replaced_at: Option<u64>) -> Result<(), StateError> {
+    /// Verifies the value of a stub. If several rows and events share a corrupt value, the first one describes it: the key,
+    /// its kept version, or else the history.
+    fn check_row(
+        &mut self,
+        key: &[u8],
+        stored: &[u8],
+        describe: impl FnOnce(&mut CorruptValue),
+    ) -> Result<(), StateError> {
         let Some(stub) = Stub::parse(stored).filter(|stub| self.covers(stub.pointer.address)) else { return Ok(()) };
         // The healer gives up a value that no peer has, so it must not find one that only a passing error hides.
         match self.values.read_with_retries(stub.pointer, Retries::Spread) {
             Err(error) if error.is_corruption() => {
                 let mut value = CorruptValue::new(self.values, key, stub);
-                value.replaced_at = replaced_at;
-                self.found.insert(stub.pointer.address, value);
+                describe(&mut value);
+                self.found.entry(stub.pointer.address).or_insert(value);
                 Ok(())
             }
             read => read.map(drop),

@@ -5,9 +5,10 @@ use muster_api::backup::Summary;
 use serde::{Deserialize, Serialize};
 
 use super::auth::users::Users;
+use super::kept::{KeepRules, KeptList};
 use super::{ClusterVersion, LeaseId, Versioned};
 
-/// A part of a backup. All leases come before the first key. New variants go at the end.
+/// A part of a backup. Leases come first, then kept lists, keys and kept versions. New variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Item {
     /// Marks the end of the backup.
@@ -28,6 +29,21 @@ pub enum Item {
     /// A key and its value. A value of `None` deletes the key, which happens only when replaying the history in an etcd
     /// snapshot.
     Key(Bytes, Option<KeyRecord>),
+    /// The rules for kept versions, if there are any.
+    KeepRules(KeepRules),
+    /// A key and the list of its kept changes.
+    KeptList(Bytes, KeptList),
+    /// One change in a kept list.
+    KeptVersion {
+        /// The key.
+        key: Bytes,
+        /// The revision of the change.
+        revision: u64,
+        /// The key after the change, or `None` for a delete.
+        record: Option<KeyRecord>,
+        /// The message of the write.
+        message: Option<String>,
+    },
 }
 
 /// The order of the keys among the items of a restore.
@@ -68,6 +84,7 @@ impl Item {
     /// join it, and diverge.
     pub fn required_version(&self) -> ClusterVersion {
         match self {
+            Self::KeepRules(_) | Self::KeptList(..) | Self::KeptVersion { .. } => ClusterVersion::V9,
             Self::End | Self::Setting(..) | Self::Users(_) | Self::Lease { .. } | Self::Key(..) => {
                 ClusterVersion::FIRST
             }
@@ -80,7 +97,7 @@ impl Item {
             Self::Key(..) => summary.keys += 1,
             Self::Lease { .. } => summary.leases += 1,
             Self::Users(users) => summary.users = users.users.len() as u64,
-            Self::Setting(..) | Self::End => {}
+            Self::Setting(..) | Self::End | Self::KeepRules(_) | Self::KeptList(..) | Self::KeptVersion { .. } => {}
         }
     }
 }

@@ -28,9 +28,9 @@ pub struct Write {
     pub envelope: Envelope,
 }
 
-/// The metadata of a write in the log, which tells replicas whether to check permissions and how to detect retries. New
-/// variants go at the end.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The metadata of a write in the log, which tells replicas whether to check permissions and how to detect retries.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(from = "EncodedEnvelope")]
 pub enum Envelope {
     /// Replicas neither deduplicate the write nor check permissions.
     Bare,
@@ -45,9 +45,17 @@ pub struct Origin {
     pub author: Author,
     /// Identifies retries, so that the write is applied only once.
     pub mark: Option<RetryId>,
+    /// Why the write is made. It is stored with the [kept versions](super::kept) of the keys that it changes.
+    #[serde(skip)]
+    pub message: Option<Arc<str>>,
 }
 
 impl Origin {
+    /// Returns the cluster version from which a write with this origin may be written to the log.
+    pub fn required_version(&self) -> ClusterVersion {
+        if self.message.is_some() { ClusterVersion::V9 } else { ClusterVersion::FIRST }
+    }
+
     /// Returns the origin for a write that the node sends again, because it can remedy the `reason` for a rejection.
     ///
     /// Replicas remember the rejection under the client's retry id, so the second attempt needs another one. That id is
@@ -60,7 +68,7 @@ impl Origin {
         };
         // A client's own idempotency key cannot contain a control character.
         let derive = |(key, digest)| RetryId::Key(Idempotency { key: format!("\u{3}{reason}\u{3}{key}"), digest });
-        Self { author: self.author, mark: first.map(derive) }
+        Self { mark: first.map(derive), ..self }
     }
 }
 
@@ -141,14 +149,33 @@ pub enum ClusterOperation {
     /// Names the run id of the leader's process, for the [`Landmarks`](super::Landmarks). It must be the first write of its
     /// entry.
     IdentifyLeader(u64),
+    /// Keeps the last changes of each key under a prefix. Other writes wait while it visits those keys.
+    KeepVersions {
+        /// The prefix.
+        prefix: Bytes,
+        /// How many changes to keep. 0 removes the rule.
+        versions: u32,
+    },
+    /// Forgets all kept changes of a key except the latest one.
+    PurgeVersions(Bytes),
+    /// Forgets the kept changes of each of these keys, if its last change is still the delete at the given revision.
+    ForgetDeleted(Vec<(Bytes, u64)>),
 }
 
 impl Origin {
     /// The origin of a node's own writes, which need no permission.
-    pub const NODE: Self = Self { author: Author::Node, mark: None };
+    pub const NODE: Self = Self { author: Author::Node, mark: None, message: None };
 }
 
 impl Envelope {
+    /// Returns the message of the write, if it has one.
+    pub fn message(&self) -> Option<&Arc<str>> {
+        match self {
+            Self::Authored(origin) => origin.message.as_ref(),
+            Self::Bare => None,
+        }
+    }
+
     /// Returns the envelope of a node's write with an idempotency key.
     pub fn keyed(idempotency: Idempotency) -> Self {
         Self::Authored(Origin { mark: Some(RetryId::Key(idempotency)), ..Origin::NODE })
@@ -157,7 +184,7 @@ impl Envelope {
 
 impl From<&Author> for Origin {
     fn from(author: &Author) -> Self {
-        Self { author: author.clone(), mark: None }
+        Self { author: author.clone(), ..Self::NODE }
     }
 }
 
@@ -199,7 +226,30 @@ impl Command {
     /// Returns the cluster version from which the command may be written to the log.
     pub fn required_version(&self) -> ClusterVersion {
         match self {
+            Self::Cluster(
+                ClusterOperation::KeepVersions { .. }
+                | ClusterOperation::PurgeVersions(_)
+                | ClusterOperation::ForgetDeleted(_),
+            ) => ClusterVersion::V9,
             Self::Kv(_) | Self::Cluster(_) => ClusterVersion::FIRST,
+        }
+    }
+
+    /// Returns whether the command is refused on a full disk.
+    pub fn needs_disk_space(&self) -> bool {
+        match self {
+            Self::Kv(operation) => operation.needs_disk_space(),
+            Self::Cluster(operation) => matches!(operation, ClusterOperation::KeepVersions { versions: 1.., .. }),
+        }
+    }
+
+    /// Returns whether the command may visit any number of keys, so that it is applied in several batches.
+    pub fn may_visit_many_keys(&self) -> bool {
+        match self {
+            Self::Kv(operation) => operation.may_delete_many_keys(),
+            Self::Cluster(operation) => {
+                matches!(operation, ClusterOperation::KeepVersions { .. } | ClusterOperation::ForgetDeleted(_))
+            }
         }
     }
 
@@ -218,6 +268,7 @@ impl Command {
             Self::Kv(Operation::Delete(key, _) | Operation::DeletePrefix(key)) => key.len(),
             Self::Kv(Operation::Txn(txn)) => txn.size(),
             Self::Cluster(ClusterOperation::Configure { name, value }) => name.len() + value.len(),
+            Self::Cluster(ClusterOperation::ForgetDeleted(deletes)) => deletes.iter().map(|(key, _)| key.len()).sum(),
             Self::Kv(_) | Self::Cluster(_) => 0,
         }
     }
@@ -246,6 +297,9 @@ enum Encoded<B = Bytes> {
     NoteTime(u64),
     PauseRetention(u64),
     IdentifyLeader(u64),
+    KeepVersions { prefix: Bytes, versions: u32 },
+    PurgeVersions(Bytes),
+    ForgetDeleted(Vec<(Bytes, u64)>),
 }
 
 impl From<Encoded> for Command {
@@ -272,6 +326,11 @@ impl From<Encoded> for Command {
             Encoded::NoteTime(second) => Self::Cluster(ClusterOperation::NoteTime(second)),
             Encoded::PauseRetention(ms) => Self::Cluster(ClusterOperation::PauseRetention(ms)),
             Encoded::IdentifyLeader(run_id) => Self::Cluster(ClusterOperation::IdentifyLeader(run_id)),
+            Encoded::KeepVersions { prefix, versions } => {
+                Self::Cluster(ClusterOperation::KeepVersions { prefix, versions })
+            }
+            Encoded::PurgeVersions(key) => Self::Cluster(ClusterOperation::PurgeVersions(key)),
+            Encoded::ForgetDeleted(deletes) => Self::Cluster(ClusterOperation::ForgetDeleted(deletes)),
         }
     }
 }
@@ -308,6 +367,46 @@ impl<'a> From<&'a Command> for Encoded<&'a Bytes> {
             Command::Cluster(ClusterOperation::NoteTime(second)) => Self::NoteTime(second),
             Command::Cluster(ClusterOperation::PauseRetention(ms)) => Self::PauseRetention(ms),
             Command::Cluster(ClusterOperation::IdentifyLeader(run_id)) => Self::IdentifyLeader(run_id),
+            Command::Cluster(ClusterOperation::KeepVersions { prefix, versions }) => {
+                Self::KeepVersions { prefix, versions }
+            }
+            Command::Cluster(ClusterOperation::PurgeVersions(key)) => Self::PurgeVersions(key),
+            Command::Cluster(ClusterOperation::ForgetDeleted(deletes)) => Self::ForgetDeleted(deletes),
         }
+    }
+}
+
+/// The encoded form of an [`Envelope`]. New variants go at the end. Both forms of an origin are decoded into one, so that no
+/// code can overlook the author of a write with a message.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "Envelope")]
+enum EncodedEnvelope<O = Origin, M = Arc<str>> {
+    Bare,
+    Authored(O),
+    WithMessage(O, M),
+}
+
+impl From<EncodedEnvelope> for Envelope {
+    fn from(encoded: EncodedEnvelope) -> Self {
+        match encoded {
+            EncodedEnvelope::Bare => Self::Bare,
+            EncodedEnvelope::Authored(origin) => Self::Authored(origin),
+            EncodedEnvelope::WithMessage(origin, message) => {
+                Self::Authored(Origin { message: Some(message), ..origin })
+            }
+        }
+    }
+}
+
+impl Serialize for Envelope {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let encoded = match self {
+            Self::Bare => EncodedEnvelope::Bare,
+            Self::Authored(origin @ Origin { message: None, .. }) => EncodedEnvelope::Authored(origin),
+            Self::Authored(origin @ Origin { message: Some(message), .. }) => {
+                EncodedEnvelope::WithMessage(origin, message)
+            }
+        };
+        encoded.serialize(serializer)
     }
 }

@@ -1,5 +1,7 @@
 //! The errors of reads and writes in the Raft-replicated keyspace.
 
+use muster_api::Key;
+
 use super::{ClusterVersion, Rejection};
 
 /// Why a write was not applied, or may not have been.
@@ -65,6 +67,19 @@ pub enum ReadError {
     /// The requested time does not map to exactly one revision.
     #[error(transparent)]
     Time(#[from] super::kv::times::UnknownTime),
+    /// Neither the history nor the kept versions tell what this key was at the requested revision.
+    #[error(
+        "the state of {key:?} at revision {revision} is unknown: it is not among the key's kept versions, and the history \
+         begins at revision {oldest}"
+    )]
+    UnknownVersion {
+        /// The key.
+        key: Key,
+        /// The revision at which the key is unknown.
+        revision: u64,
+        /// The oldest revision that the history can read.
+        oldest: u64,
+    },
     /// The result does not fit into one response.
     #[error("{0}")]
     TooLarge(String),

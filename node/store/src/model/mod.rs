@@ -8,6 +8,7 @@ pub mod backup;
 mod broken_rule;
 pub(crate) mod command;
 pub(crate) mod error;
+pub mod kept;
 pub mod kv;
 pub(crate) mod landmarks;
 pub mod lessor;

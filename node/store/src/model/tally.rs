@@ -86,10 +86,12 @@ impl Amount for DataSize {
     fn add(&mut self, other: Self) {
         self.keys += other.keys;
         self.bytes += other.bytes;
+        self.kept_bytes += other.kept_bytes;
+        self.history_bytes += other.history_bytes;
     }
 
     fn weight(&self) -> f64 {
-        self.bytes as f64
+        (self.bytes + self.kept_bytes + self.history_bytes) as f64
     }
 }
 
@@ -121,7 +123,7 @@ mod tests {
         let bytes = |group: u64| group * 7_919 % 10_000;
         let mut tally = Tally::default();
         for group in (0..10_000).flat_map(|group| [group; 2]) {
-            tally.add(Some(group), DataSize { keys: 1, bytes: bytes(group) });
+            tally.add(Some(group), DataSize { keys: 1, bytes: bytes(group), ..DataSize::default() });
             assert!(tally.0.len() <= CAPACITY);
         }
         let rows = tally.into_rows();

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! version 8   release 5.0
-//! version 9   release 6.0
+//! version 9   release 6.0: kept versions, messages, the role `operator`
 //! ```
 //!
 //! - A cluster is at [`ClusterVersion::FIRST`] from its first log entry on, whether it is new or restored. Only

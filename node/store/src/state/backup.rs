@@ -2,9 +2,10 @@
 //!
 //! ```text
 //! leases ──> sort by deadline or id ──> rows e, g
-//! keys ───────────────────────────────> rows k
-//! leases and their keys ──> sort by id ──> rows l ──> rows o
-//! settings, users and the applied position ──> one batch, which is committed last
+//! kept lists, and keys ───────────────> rows h, k
+//! leases and their keys ──> sort by id ──> rows l
+//! kept versions, and the keys of leases ──> sort ──> rows n, o, v
+//! settings, users, rules and the applied position ──> one batch, which is committed last
 //! ```
 //!
 //! Memory stays bounded however many keys and leases there are, because the sorts spill to disk.
@@ -17,7 +18,8 @@ use crate::model::backup::{Item, KeyOrder, KeyRecord};
 use crate::model::quota::Owner;
 use crate::model::{ClusterVersion, LeaseId, Position};
 use crate::rows::{
-    self, APPLIED, AppliedState, CLUSTER_VERSION, CONFIGURATION, KEY, Lease, LeaseKeys, RowHeader, USERS,
+    self, APPLIED, AppliedState, CLUSTER_VERSION, CONFIGURATION, KEEP_RULES, KEPT_LIST, KEPT_MESSAGE, KEPT_VERSION,
+    KEY, Lease, LeaseKeys, RowHeader, USERS,
 };
 use crate::values;
 
@@ -50,7 +52,7 @@ impl State {
                 lease_index: Some(new_sorter()),
                 changes: (order == KeyOrder::History).then(new_sorter),
                 leases: new_sorter(),
-                leased_keys: new_sorter(),
+                last_rows: new_sorter(),
                 buffer: Vec::new(),
             };
             items(&mut |item| {
@@ -82,14 +84,14 @@ struct BackupLoader<'a> {
     /// The few rows that are committed after the tables are complete.
     batch: &'a mut Rows,
     tables: TableWriter<'a>,
-    /// The rows that index the leases. They sort before the keys, so this is `None` once a key has been written.
+    /// The rows that index the leases. They sort first, so this is `None` once another row has been written.
     lease_index: Option<RowSorter>,
     /// For [`KeyOrder::History`]: each change of a key, with an empty row for a delete.
     changes: Option<RowSorter>,
     /// By lease id: the row of each lease, and then each of its keys. A byte before the value tells them apart.
     leases: RowSorter,
-    /// The rows that list the keys of the leases that have several.
-    leased_keys: RowSorter,
+    /// The rows that sort after the leases: kept versions, and the keys of the leases that have several.
+    last_rows: RowSorter,
     /// Is reused for the row of each key.
     buffer: Vec<u8>,
 }
@@ -118,6 +120,23 @@ impl BackupLoader<'_> {
                     None => self.write_key(&key, &stored)?,
                 }
                 self.buffer = stored;
+            }
+            Item::KeepRules(rules) => {
+                self.batch.insert(KEEP_RULES.to_vec(), Some(encode_row_value(&rules)?));
+            }
+            Item::KeptList(key, list) => {
+                self.write_lease_index()?;
+                self.tables.write(&[KEPT_LIST], &key, &encode_row_value(&list.to_row())?)?;
+            }
+            Item::KeptVersion { key, revision, record, message } => {
+                let mut stored = Vec::new();
+                if let Some(record) = record {
+                    self.store_row(record, &mut stored)?;
+                }
+                self.last_rows.push(&rows::kept_row_name(KEPT_VERSION, revision, &key), &[&stored])?;
+                if let Some(message) = message {
+                    self.last_rows.push(&rows::kept_row_name(KEPT_MESSAGE, revision, &key), &[message.as_bytes()])?;
+                }
             }
             Item::End => {}
         }
@@ -178,7 +197,7 @@ impl BackupLoader<'_> {
             }
         }
 
-        let Self { generation, mut tables, leases, mut leased_keys, .. } = self;
+        let Self { generation, mut tables, leases, mut last_rows, .. } = self;
         let mut leases = leases.into_sorted()?;
         while let Some((name, tagged)) = leases.next_row()? {
             // A key may name a lease that the backup lacks. It then never expires.
@@ -190,12 +209,12 @@ impl BackupLoader<'_> {
             {
                 let [KEY_TAG, key @ ..] = &tagged[..] else { return Err(StateError::UnorderedBackup) };
                 for key in lease.keys.attach(key) {
-                    leased_keys.push(&rows::leased_row_name(id, &key), &[])?;
+                    last_rows.push(&rows::leased_row_name(id, &key), &[])?;
                 }
             }
             tables.write(&[], &name, &encode_row_value(&lease)?)?;
         }
-        tables.write_all(leased_keys)
+        tables.write_all(last_rows)
     }
 }
 

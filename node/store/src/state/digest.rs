@@ -27,8 +27,8 @@ use crate::error::StateError;
 use crate::model::{IdempotencyRecord, Versioned};
 use crate::rows;
 use crate::rows::{
-    AUTHORS, AppliedState, CONFIGURATION, DEADLINE, GRANTED, IDEMPOTENCY, KEY, LAYOUT, LEASE, LEASED, MEMBERSHIP, TIME,
-    USERS,
+    AUTHORS, AppliedState, CONFIGURATION, DEADLINE, GRANTED, IDEMPOTENCY, KEEP_RULES, KEPT_LIST, KEPT_MESSAGE,
+    KEPT_VERSION, KEY, LAYOUT, LEASE, LEASED, MEMBERSHIP, TIME, USERS,
 };
 use crate::values::{Stub, hash_value};
 
@@ -47,7 +47,7 @@ pub struct StateDigest {
     settings: u128,
     /// The sessions and the idempotency keys.
     retries: u128,
-    /// The current revision, the last compaction, and the times and authors of the revisions.
+    /// The current revision, the last compaction, the times and authors of the revisions, and the kept versions.
     revisions: u128,
     /// The digest of all keys before each of these keys.
     boundaries: BTreeMap<Bytes, u128>,
@@ -146,7 +146,11 @@ impl Checkpoint {
             [LEASE | LEASED | GRANTED | DEADLINE, ..] => &mut self.digest.leases,
             USERS => &mut self.digest.users,
             [CONFIGURATION, ..] | LAYOUT | MEMBERSHIP => &mut self.digest.settings,
-            [TIME | AUTHORS, ..] => &mut self.digest.revisions,
+            [KEPT_VERSION, ..] => {
+                self.digest.revisions ^= hash_key_row(name, stored)?;
+                return Ok(());
+            }
+            [TIME | AUTHORS | KEPT_LIST | KEPT_MESSAGE, ..] | KEEP_RULES => &mut self.digest.revisions,
             [IDEMPOTENCY, ..] if !is_expired(stored, self.applied.log_time_ms) => &mut self.digest.retries,
             _ => return Ok(()),
         };
@@ -163,20 +167,20 @@ impl Checkpoint {
             self.boundary_bits += 1;
             boundaries.retain(|key, _| is_boundary(key, self.boundary_bits));
         }
-
-        let stub = Stub::parse(stored);
-        let row = Bytes::copy_from_slice(stub.map_or(stored, |stub| stub.summary));
-        let Some(found) = rows::parse_key_row(&row) else {
-            self.digest.keys ^= hash_fields(&(key, stored))?;
-            return Ok(());
-        };
-        let Versioned { value, content_type, create_revision, modify_revision, version, lease } = found;
-        let checksum = stub.map_or_else(|| hash_value(stored.len(), &value), Stub::value_hash);
-        let length = rows::value_len(stored);
-        self.digest.keys ^=
-            hash_fields(&(key, content_type, create_revision, modify_revision, version, lease, length, checksum))?;
+        self.digest.keys ^= hash_key_row(key, stored)?;
         Ok(())
     }
+}
+
+/// Hashes the row or stub of a key, without what differs between replicas.
+fn hash_key_row(name: &[u8], stored: &[u8]) -> Result<u128, StateError> {
+    let stub = Stub::parse(stored);
+    let row = Bytes::copy_from_slice(stub.map_or(stored, |stub| stub.summary));
+    let Some(found) = rows::parse_key_row(&row) else { return hash_fields(&(name, stored)) };
+    let Versioned { value, content_type, create_revision, modify_revision, version, lease } = found;
+    let checksum = stub.map_or_else(|| hash_value(stored.len(), &value), Stub::value_hash);
+    let length = rows::value_len(stored);
+    hash_fields(&(name, content_type, create_revision, modify_revision, version, lease, length, checksum))
 }
 
 impl std::fmt::Debug for Checkpoint {

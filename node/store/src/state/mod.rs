@@ -67,7 +67,9 @@ pub use offline::StateSummary;
 use read::ClusterRows;
 pub(crate) use read::read_applied_state;
 pub(crate) use reader::ScanBudget;
-pub use reader::{Change, ChangeQuery, KeyRow, MAX_RESULTS, Reader, RevisionView};
+pub use reader::{
+    Attribution, Change, ChangeCursor, ChangeList, ChangeQuery, KeyRow, MAX_RESULTS, Reader, RevisionView,
+};
 
 use crate::engine::{Engine, READ_CACHE_DIVISOR, TableAccess};
 use crate::error::StateError;

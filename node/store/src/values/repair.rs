@@ -40,6 +40,8 @@ pub struct CorruptValue {
     pub key: Bytes,
     /// The address of the event that replaced the value, if only the history needs it.
     pub replaced_at: Option<u64>,
+    /// Whether the value has been replaced, but is among the key's kept versions.
+    pub(crate) is_kept_version: bool,
     /// The file in which the value was found.
     pub path: PathBuf,
     pub(crate) pointer: Pointer,
@@ -53,6 +55,7 @@ impl CorruptValue {
         Self {
             key: Bytes::copy_from_slice(key),
             replaced_at: None,
+            is_kept_version: false,
             path: values.locate_value(pointer).map_or(&*values.dir, |(file, _)| &file.path).to_owned(),
             pointer,
             summary: Bytes::copy_from_slice(summary),
@@ -63,6 +66,7 @@ impl CorruptValue {
     /// Returns the key as it appears in a URL, such as `/kv/greeting`.
     pub fn describe_key(&self, keyspace: KeyspaceKind) -> String {
         match keyspace {
+            KeyspaceKind::Kv if self.is_kept_version => format!("/history/{}", self.key.escape_ascii()),
             KeyspaceKind::Kv => format!("/kv/{}", self.key.escape_ascii()),
             // The name of a ring record begins with the hash of its key.
             KeyspaceKind::Ring => format!("/d/{}", self.key.get(size_of::<u64>()..).unwrap_or_default().escape_ascii()),

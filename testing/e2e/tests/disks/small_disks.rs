@@ -12,6 +12,7 @@ use muster_e2e::figures::figure;
 use muster_e2e::{Cluster, Plan, etcd, eventually};
 use muster_etcd_wire::messages::{Done, PutRequest, TxnRequest};
 use muster_etcd_wire::{Code, Method, Status};
+use serde_json::json;
 
 const MB: usize = 1_000_000;
 
@@ -87,6 +88,31 @@ async fn a_full_disk_refuses_values_takes_deletes_and_recovers() {
 #[ignore = "needs root"]
 async fn a_full_ring_refuses_values_takes_deletes_and_recovers() {
     fill_and_empty("d", "kv").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_purge_frees_a_disk_that_kept_versions_have_filled() {
+    let (_disk, mut cluster) = alone(SMALLEST).await;
+    cluster.usable().await;
+    let url = |path: &str| cluster.nodes[0].url(path);
+    let keep = |versions: u32| {
+        cluster.http.put(url("/versions/rules"), json!({"prefix": "k", "versions": versions}).to_string())
+    };
+    keep(100).ok().await;
+    let mut taken = 0;
+    while put(&cluster, &format!("kv/k{}", taken % 3), taken).await.0 != 507 {
+        taken += 1;
+        assert!(taken < 256, "more than the disk holds");
+    }
+    let full = value_bytes(&cluster, "state");
+    for key in ["k0", "k1", "k2"] {
+        cluster.http.post(url("/versions/purge"), &json!({"key": key})).ok().await;
+    }
+    let revision = cluster.status(0).await.revision;
+    cluster.http.post(url("/compact"), &json!({"revision": revision})).ok().await;
+    eventually("the values are freed", SOON, async || (value_bytes(&cluster, "state") < full / 2).then_some(())).await;
+    eventually("a write is taken", SOON, async || (put(&cluster, "kv/k0", 0).await.0 == 200).then_some(())).await;
 }
 
 async fn fill_and_empty(space: &str, other_space: &str) {

@@ -123,6 +123,10 @@ async fn check_file(fixture: &Path, file: &str, clock: Option<&Clock>) {
             }
             recorded.as_object_mut().unwrap().retain(|field, _| field != "revision" && field != "context");
         }
+        // This watch starts at the last compaction. Release 5.0 showed the value that the compaction should have hidden.
+        if path.starts_with("/watch") {
+            recorded["events"][0].as_object_mut().unwrap().remove("previous");
+        }
         let actual = read(&cluster, &path).await;
         assert!(includes(&actual, &recorded), "{}, {path}:\n{actual}\ninstead of\n{recorded}", source.display());
     }

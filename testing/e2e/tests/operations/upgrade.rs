@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use muster_api::lease::Holder;
+use muster_api::watch;
 use muster_client::{Client, Credentials, Login};
 use muster_e2e::cli::{muster, slow_system, system};
 use muster_e2e::cluster::SOON;
@@ -179,6 +180,9 @@ async fn a_rolling_upgrade_fails_no_write() {
             leads(&mut cluster, leader).await;
             serves_grpc_and_backups(&cluster, order[0], order[2]).await;
             serves(&cluster, &format!("mixed{step}-{leader}")).await;
+            if step < 2 {
+                refuses_kept_versions(&cluster, order[0]).await;
+            }
             if step == 1 {
                 // A leader of each release dies while both releases vote.
                 let load = Load::client(&cluster.client(), &format!("killed{leader}"), 2);
@@ -327,7 +331,8 @@ async fn roll(cluster: &mut Cluster, is_upgrade: bool, step: &str) -> Vec<Histor
 }
 
 /// Checks that `program` restores all keys of `/kv`, and the ring's key `large`, from the archive of a running cluster.
-async fn restores_archive(cluster: &mut Cluster, archive: &str, program: PathBuf) {
+/// Returns the restored copy.
+async fn restores_archive(cluster: &mut Cluster, archive: &str, program: PathBuf) -> Cluster {
     let expected = cluster.same_everywhere("").await;
     let leader = cluster.settled().await;
     // The ring is restored from the last snapshot, and the first one to end may have begun before the last write.
@@ -343,6 +348,41 @@ async fn restores_archive(cluster: &mut Cluster, archive: &str, program: PathBuf
     let get = async || copy.http.get(copy.nodes[0].url("/d/large")).send().await.ok().filter(Response::is_ok);
     assert_eq!(eventually("the ring is restored", SOON, get).await.body.len(), 500_000);
     assert!(copy.copy_of(0, "").await == expected);
+    copy
+}
+
+/// Checks that a node of this release refuses everything that needs the new cluster version, and writes nothing.
+async fn refuses_kept_versions(cluster: &Cluster, node: usize) {
+    let url = |path: &str| cluster.nodes[node].url(path);
+    for call in [
+        cluster.http.put(url("/versions/rules"), json!({"prefix": "up", "versions": 5}).to_string()),
+        cluster.http.post(url("/versions/purge"), &json!({"key": "early"})),
+        cluster.http.put(url("/kv/refused?message=why"), ""),
+    ] {
+        let body: Value = call.expect(409).await.json();
+        assert_eq!([&body["error"]["code"], &body["error"]["outcome"]], ["upgrade_pending", "not_applied"]);
+    }
+    cluster.http.get(url("/kv/refused")).expect(404).await;
+    let rules: Value = cluster.http.get(url("/versions/rules")).ok().await.json();
+    assert_eq!(rules, json!({"rules": [], "upgrade_pending": true}));
+}
+
+/// Keeps the versions of all keys, replaces `early`, which the previous release has written, and drops the history.
+async fn keep_versions(cluster: &Cluster) {
+    let url = |path: &str| cluster.nodes[0].url(path);
+    cluster.http.put(url("/versions/rules"), json!({"prefix": "", "versions": 5, "all": true}).to_string()).ok().await;
+    cluster.http.put(url("/kv/early?message=why"), "new").ok().await;
+    let revision = cluster.http.put(url("/kv/later"), "").ok().await.revision();
+    cluster.http.post(url("/compact"), &json!({"revision": revision})).ok().await;
+}
+
+async fn has_kept_versions(cluster: &Cluster) {
+    for node in &cluster.nodes {
+        let history: watch::History = cluster.http.get(node.url("/history/early")).ok().await.json();
+        let found = history.events.iter().map(|it| (it.value().unwrap(), it.author.as_deref(), it.message.as_deref()));
+        let author = Some("(anonymous)");
+        assert_eq!(Vec::from_iter(found), [(&b"new"[..], author, Some("why")), (b"old", author, None)]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -357,6 +397,7 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     cluster.nodes.iter_mut().for_each(|node| node.process.set_env("MUSTER_ARCHIVE_RING_INTERVAL", "1s"));
     let mut histories = roll(&mut cluster, true, "up").await;
     serves(&cluster, "held").await;
+    refuses_kept_versions(&cluster, 0).await;
     let written = cluster.http.put(cluster.nodes[0].url("/kv/brief?ttl=1s"), "").ok().await.revision();
     let expiry = format!("/watch?key=brief&wait=20s&start_revision={}", written + 1);
     assert!(cluster.http.get(cluster.nodes[0].url(&expiry)).ok().await.text().contains(r#""expired":true"#));
@@ -392,11 +433,22 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     histories.extend(roll(&mut cluster, true, "again").await);
     run(&cluster, &["cluster", "finalize-upgrade"]).await.exits(0);
     has_version(&cluster, NEW_VERSION).await;
+    let load = Load::client(&cluster.client(), "kept", 2);
+    load.more_acks(20, SOON).await;
+    keep_versions(&cluster).await;
+    load.more_acks(20, SOON).await;
+    histories.push(load.stop().await);
+    has_kept_versions(&cluster).await;
     run(&cluster, &["cluster", "config", "check-interval", "24h"]).await.exits(0);
     run(&cluster, &["cluster", "check"]).await.exits(0);
     assert!(!cluster.nodes.iter().any(|node| node.process.whole_log().contains("is corrupt")));
     assert!(!run(&cluster, &["doctor"]).await.out.contains("held"));
-    restores_archive(&mut cluster, archive, binaries::program("muster-node")).await;
+    has_kept_versions(&restores_archive(&mut cluster, archive, binaries::program("muster-node")).await).await;
+    // The previous release still takes backups, but must not restore one without its kept versions.
+    let [backup, dir] = ["backup", "restored"].map(|name| cluster.directory(name).display().to_string());
+    system(old("muster").to_str().unwrap(), &["-e", &cluster.endpoint(0), "backup", &backup]).await.exits(0);
+    let restore = ["restore", &backup, "--isolated", "--data-dir", &dir];
+    system(old("muster-node").to_str().unwrap(), &restore).await.exits(1);
     let there = cluster.same_everywhere("").await;
     histories.iter().for_each(|history| history.check(&there));
     assert_eq!(failed(&histories), Vec::<String>::new());
@@ -427,12 +479,16 @@ async fn an_upgrade_that_forgets_the_secret_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_with_a_held_version_has_all_features() {
+async fn a_new_cluster_with_a_held_version_has_the_previous_features() {
     let cluster = Plan::new(1).args(&["--hold-version"]).start().await;
     let increment = json!({"then": [{"increment": {"key": "counter"}}]});
     cluster.http.post(cluster.nodes[0].url("/txn"), &increment).ok().await;
+    cluster.http.put(cluster.nodes[0].url("/kv/early"), "old").ok().await;
     has_version(&cluster, PREVIOUS_VERSION).await;
+    refuses_kept_versions(&cluster, 0).await;
     muster(&["-e", &cluster.endpoint(0), "cluster", "finalize-upgrade"]).await.exits(0);
+    keep_versions(&cluster).await;
+    has_kept_versions(&cluster).await;
     has_version(&cluster, NEW_VERSION).await;
 }
 

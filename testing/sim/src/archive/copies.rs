@@ -29,8 +29,15 @@ use crate::scene::{ask, run_for, spawn, spawn_on, until};
 
 const HOUR: i64 = 3_600_000;
 const POLL_INTERVAL: Millis = 100;
-const ONE_NODE: Configuration =
-    Configuration { nodes: 1, replicas: 0, ring: false, archive: true, peer_keys: false, held_version: false };
+const ONE_NODE: Configuration = Configuration {
+    nodes: 1,
+    replicas: 0,
+    ring: false,
+    archive: true,
+    peer_keys: false,
+    held_version: false,
+    kept_versions: false,
+};
 
 type Keys = BTreeSet<String>;
 

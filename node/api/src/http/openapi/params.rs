@@ -70,6 +70,15 @@ pub(crate) struct Session {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
+pub(crate) struct Message {
+    /// Why the change is made: one line of up to 200 bytes. It is stored only with kept versions. Until the upgrade to 6.0
+    /// is finalized, a write with a message fails with 409 `upgrade_pending`.
+    #[param(max_length = 200)]
+    message: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
 pub(crate) struct Freshness {
     /// `linearizable`: the read includes every write that was acknowledged before it. `local`: the node responds from its
     /// own copy, even without a quorum. The default is `linearizable`, except for the start of a watch without

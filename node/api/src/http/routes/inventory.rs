@@ -26,6 +26,8 @@ const MAX_DEPTH: usize = 32;
         ("prefix" = Option<String>, Query, description = "Count only the keys with this prefix."),
         ("depth" = Option<u64>, Query, minimum = 1, maximum = 32,
          description = "Directory levels below the prefix; 1 by default."),
+        ("history" = Option<bool>, Query,
+         description = "Also count the kept versions and this node's history. That is slower, and only for `kv`."),
         ("keyspace" = inline(Option<KeyspaceKind>), Query, description = "`kv` by default."),
     ),
     responses(
@@ -38,14 +40,16 @@ pub(super) async fn get_keyspace_usage(app: &AppState, request: &HttpRequest) ->
     let counter =
         UsageCounter::new(query.take_key("prefix")?.unwrap_or_default(), query.take_depth(MAX_DEPTH)?.unwrap_or(1));
     let keyspace = query.take_text("keyspace");
+    let with_history = query.take_bool("history")?;
     query.reject_unknown_parameters()?;
     match keyspace.as_deref() {
         None | Some("kv") => {
             respond_with_scan_summary(app, request, KeyspaceKind::Kv, |keys| {
-                counter.count_kv_usage(&app.keyspace, keys)
+                counter.count_kv_usage(&app.keyspace, keys, with_history)
             })
             .await
         }
+        Some("ring") if with_history => Err(ApiError::bad_request("the ring has no history; leave out `history`")),
         Some("ring") => {
             respond_with_scan_summary(app, request, KeyspaceKind::Ring, |keys| {
                 counter.count_ring_usage(&app.ring, keys)

@@ -1,5 +1,6 @@
 //! `/kv/{key}` and `/kv`: translates between HTTP and the keyspace.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix_web::http::StatusCode;
@@ -192,7 +193,7 @@ fn with_version_headers(mut response: HttpResponse, found: &Versioned) -> HttpRe
         ("ttl" = Option<String>, Query, description = "Delete the key this long after the write, such as 30s."),
         ("lease" = Option<String>, Query, description = "Delete the key when this lease ends."),
         ("keep_ttl" = Option<bool>, Query, description = "Keep the key's TTL or lease. The key must exist."),
-        params::KeyPath, params::Conditions, params::IdempotencyKey, params::Session, params::Timeout,
+        params::KeyPath, params::Conditions, params::Message, params::IdempotencyKey, params::Session, params::Timeout,
     ),
     request_body(
         description = "The value: any bytes. The node takes any `Content-Type`, and returns it to readers.",
@@ -251,7 +252,7 @@ pub(super) fn validate_content_type(given: &[u8]) -> Result<String, ApiError> {
 /// Delete a key.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/kv/{key}", tag = "kv", operation_id = "deleteKey",
-    params(params::KeyPath, params::Conditions, params::IdempotencyKey, params::Session, params::Timeout),
+    params(params::KeyPath, params::Conditions, params::Message, params::IdempotencyKey, params::Session, params::Timeout),
     responses(
         (status = 200, body = DeleteResponse, description = "Deleted, or absent already.",
          headers(("Muster-Revision"))),
@@ -260,7 +261,9 @@ pub(super) fn validate_content_type(given: &[u8]) -> Result<String, ApiError> {
 ))]
 pub(super) async fn delete_key(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
     let key = Key::from_path(raw_key)?;
-    let options = WriteOptions::from_request(request)?;
+    let mut query = Query::parse(request.query_string())?;
+    let options = WriteOptions::take_from_query(&mut query)?;
+    query.reject_unknown_parameters()?;
     let condition = condition::parse_write_precondition(request.headers())?;
     let operation = Operation::Delete(key.clone().into(), condition);
     let Written { revision, existed } = authorize_and_write(app, request, operation, options).await?;
@@ -356,7 +359,7 @@ pub(super) fn acquire_revision_wait_permit<'a>(
 /// Delete every key with a prefix.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/kv", tag = "kv", operation_id = "deletePrefix",
-    params(params::IdempotencyKey, params::Session, params::Timeout, params::PrefixDelete),
+    params(params::Message, params::IdempotencyKey, params::Session, params::Timeout, params::PrefixDelete),
     responses(
         (status = 200, body = DeletePrefixResponse, description = "Deleted.", headers(("Muster-Revision"))),
         BadRequest, Conflict, Overloaded, Internal, Unavailable, Timeout, DiskFull,
@@ -396,17 +399,23 @@ pub(super) fn validate_delete_prefix(prefix: Key, all: bool) -> Result<bytes::By
 pub(super) struct WriteOptions {
     pub(super) timeout: Duration,
     session: Option<WriteId>,
+    message: Option<Arc<str>>,
 }
 
 impl WriteOptions {
+    /// Parses the options of a write of keys.
     pub(super) fn take_from_query(query: &mut Query<'_>) -> Result<Self, ApiError> {
-        Ok(Self { timeout: query.take_timeout()?, session: idempotency::take_session_write_id(query)? })
+        Ok(Self { message: query.take_message()?, ..Self::take_without_message(query)? })
     }
 
-    /// Parses the options of a request that takes no other parameters.
+    fn take_without_message(query: &mut Query<'_>) -> Result<Self, ApiError> {
+        Ok(Self { timeout: query.take_timeout()?, session: idempotency::take_session_write_id(query)?, message: None })
+    }
+
+    /// Parses the options of a request for a lease, which takes no other parameters.
     pub(super) fn from_request(request: &HttpRequest) -> Result<Self, ApiError> {
         let mut query = Query::parse(request.query_string())?;
-        let options = Self::take_from_query(&mut query)?;
+        let options = Self::take_without_message(&mut query)?;
         query.reject_unknown_parameters()?;
         Ok(options)
     }
@@ -452,7 +461,7 @@ impl WriteOptions {
             // Clients cannot forge the prefix, because the header cannot contain `\u{2}`.
             mark.key = format!("\u{2}{user}\u{2}{}", mark.key);
         }
-        Ok(Origin { author, mark })
+        Ok(Origin { author, mark, message: self.message.clone() })
     }
 }
 

@@ -22,7 +22,9 @@ mod ring;
 pub(super) mod survey;
 pub(super) mod txn;
 mod users;
+mod versions;
 mod watch;
+mod whoami;
 
 use std::sync::Arc;
 
@@ -150,6 +152,11 @@ routes! {
     Compact "/compact" { POST by Root as Write => history::compact_history(app, request, payload), }
     RevisionAt "/revision" { GET | HEAD by User as Local => history::get_revision(app, request), }
     PauseRetention "/retention/pause" { POST by User as Write => history::pause_retention(app, request, payload), }
+    KeepRules "/versions/rules" {
+        GET | HEAD by User as Local => versions::list_keep_rules(app, request),
+        PUT by Root as Write => versions::set_keep_rule(app, request, payload),
+    }
+    Purge "/versions/purge" { POST by Root as Write => versions::purge_versions(app, request, payload), }
 
     Usage "/usage" {
         GET | HEAD by User as Local => inventory::get_keyspace_usage(app, request),
@@ -219,6 +226,7 @@ routes! {
         GET | HEAD by User as Local => users::list_users_and_roles(app, request),
         POST by Root as Write => users::change_users_or_roles(app, request, payload),
     }
+    WhoAmI "/whoami" { GET | HEAD by User as Local => whoami::get_identity(app, request), }
     Login "/login" { POST by User as Local => users::handle_login(app, request, payload), }
 
     Version "/version" { GET | HEAD by Anyone as Health => gateway::get_etcd_version(request), }

@@ -42,7 +42,7 @@ const WRITE_RESULT_BYTES: usize = 48;
 /// Run a transaction.
 #[cfg_attr(test, utoipa::path(
     post, path = "/txn", tag = "kv", operation_id = "txn",
-    params(params::IdempotencyKey, params::Session, params::Timeout),
+    params(params::Message, params::IdempotencyKey, params::Session, params::Timeout),
     request_body = muster_api::txn::Txn,
     responses(
         (status = 200, body = TxnResponse, description = "One of the branches ran."),
@@ -123,7 +123,7 @@ fn max_values_read(txn: &Txn) -> usize {
     params(
         ("by" = Option<i64>, Query, description = "The number to add, which may be negative. Default: 1."),
         ("ttl" = Option<String>, Query, description = "The key's TTL, such as 30s, unless it has a TTL or a lease."),
-        params::KeyPath, params::IdempotencyKey, params::Session, params::Timeout,
+        params::KeyPath, params::Message, params::IdempotencyKey, params::Session, params::Timeout,
     ),
     responses(
         (status = 200, body = IncrementResponse, description = "Written.", headers(("ETag"), ("Muster-Revision"))),

@@ -22,7 +22,7 @@
 //!   └── a compaction, or an id that is unusable ───┘
 //! ```
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use actix_web::http::{StatusCode, header};
@@ -30,12 +30,14 @@ use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use muster_api::kv::{Consistency, DEFAULT_PAGE};
+use muster_api::time::Time;
 use muster_api::watch::{
     Events, Progress, {self as json},
 };
 use muster_api::{ErrorCode, Key};
 use muster_listener::{MessageParts, RemoteAddr, ResponseBudget};
-use muster_store::model::{Freshness, KeyEvent, Keys, PageQuery, ReadError, Rejection};
+use muster_store::model::{Freshness, KeyEvent, Keys, PageQuery, ReadError, Rejection, Versioned};
+use muster_store::state::Attribution;
 use muster_store::watch::Watcher;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
@@ -95,6 +97,7 @@ const RESET_ID: &str = "reset";
         ("Last-Event-ID" = Option<String>, Header, nullable = false,
             description = "Resume after the event with this `id`. It overrides `start_revision`."),
         ("previous" = Option<bool>, Query, description = "Include the key before each change."),
+        ("authors" = Option<bool>, Query, description = "Include the author, the time and the message of each change."),
         ("progress" = Option<String>, Query,
             description = "The time between two `progress` events, 100ms to 1m. Default: 10s."),
         ("wait" = Option<String>, Query,
@@ -125,7 +128,7 @@ fn should_send_as_sse_event(error: &ApiError) -> bool {
 async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let keys = take_watched_keys(&mut query)?;
-    let with_previous = query.take_bool("previous")?;
+    let (with_previous, with_authors) = (query.take_bool("previous")?, query.take_bool("authors")?);
     let wait = query.take_wait_duration("wait")?;
     let is_mirror = query.take_bool("initial")?;
     let from = query.take_number("start_revision")?;
@@ -154,6 +157,9 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     let watcher = app.keyspace.watch(keys, from, freshness, timeout).await;
     let mut watcher = watcher.map_err(|error| ApiError::failed_read(app, freshness, error))?;
     drop(permit);
+    let previous_after =
+        with_previous.then(|| app.keyspace.history_range().floor.min(watcher.delivered_revision() + 1));
+    let details = EventDetails { previous_after, with_authors };
     if let Some(from) = from.filter(|from| from.saturating_sub(1) > app.keyspace.revision()) {
         reject_future_revision(app, request, from - 1, began + timeout).await?;
     }
@@ -161,7 +167,7 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
         let keys = watcher.keys().clone();
         let allow = || app.gate.check_token_and_read_access(&caller, &keys);
         let confirm_within = (freshness.linearizable || !has_consistency).then_some(timeout);
-        let poll = long_poll_events(app, request, watcher, with_previous, began + wait, confirm_within);
+        let poll = long_poll_events(app, request, watcher, details, began + wait, confirm_within);
         let polled = app.gate.run_while_logged_in(&caller, allow, poll).await?;
         allow()?;
         return polled;
@@ -181,7 +187,7 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
         app: app.clone(),
         caller,
         watcher,
-        with_previous,
+        details,
         progress_interval: every,
         progress_at: began,
         client: request.peer_addr(),
@@ -271,7 +277,7 @@ async fn long_poll_events(
     app: &AppState,
     request: &HttpRequest,
     mut watcher: Watcher,
-    with_previous: bool,
+    details: EventDetails,
     mut until: Instant,
     mut confirm_within: Option<Duration>,
 ) -> Result<HttpResponse, ApiError> {
@@ -318,17 +324,22 @@ async fn long_poll_events(
             stopping = app.keyspace.wait_until_closed() => return Err(stopping.into()),
         };
         // Collect the events, stopping at a revision boundary once the response is large enough.
-        for event in next {
+        let attributions = details.attribute(app, next.iter().map(|event| (&event.key, event.at.revision))).await?;
+        for (event, attribution) in next.iter().zip(attributions) {
             if share.amount() > TARGET_POLL_BYTES
                 && events.last().is_some_and(|last| last.item.modify_revision < event.at.revision)
             {
                 return long_poll_response(app, request, &Events { next: event.at.revision, events });
             }
-            let values = event.current.iter().chain(event.previous.iter().filter(|_| with_previous));
+            let values = event.current.iter().chain(details.previous_of(event));
+            let message_bytes = attribution.message.as_ref().map_or(0, String::len);
             share.force_grow(
-                POLLED_EVENT_BYTES + event.key.len() + values.map(|found| found.value.len()).sum::<usize>(),
+                POLLED_EVENT_BYTES
+                    + event.key.len()
+                    + message_bytes
+                    + values.map(|found| found.value.len()).sum::<usize>(),
             );
-            events.push(to_api_watch_event(&event, with_previous));
+            events.push(details.to_api_event(event, attribution));
         }
         // If the last revision is too large, return the earlier ones, or fail if there are none.
         if share.amount() > max_bytes
@@ -357,7 +368,7 @@ struct SseStream {
     caller: Caller,
     watcher: Watcher,
     _permit: WatchPermit,
-    with_previous: bool,
+    details: EventDetails,
     /// The time between two `progress` events.
     progress_interval: Duration,
     progress_at: Instant,
@@ -371,6 +382,14 @@ struct SseStream {
     timeout: Duration,
     /// When the first of the latest `progress` events without a leader was sent.
     leaderless_since: Option<Instant>,
+}
+
+/// What a client wants to know about each event, besides the new value.
+#[derive(Clone, Copy)]
+struct EventDetails {
+    /// Set if the client wants the previous values. Up to this revision, a compaction has hidden them.
+    previous_after: Option<u64>,
+    with_authors: bool,
 }
 
 /// What a stream sends next.
@@ -423,11 +442,14 @@ impl SseStream {
             stopping = app.keyspace.wait_until_closed() => return Err(stopping.into()),
             page = Box::pin(reservation::read_for_stream(app, self.client, read)) => page?.data,
         };
+        let changes = page.items.iter().map(|(key, found)| (key, found.modify_revision));
+        let attributions = self.details.attribute(app, changes).await?;
         app.gate.check_token_and_read_access(&self.caller, keys)?;
 
         let mut parts = Vec::with_capacity(2 * page.items.len() + 2);
-        for (key, found) in &page.items {
-            let event = response::to_api_event(key, found.modify_revision, Some(found), None);
+        for ((key, found), attribution) in page.items.iter().zip(attributions) {
+            let event =
+                with_attribution(response::to_api_event(key, found.modify_revision, Some(found), None), attribution);
             let lines = app.event_budget.charge_shared_buffer_once(self.client, encode_sse_lines("put", &event).into());
             parts.extend([lines, self.end_event(None)]);
         }
@@ -468,11 +490,16 @@ impl SseStream {
             let parts = [self.encode_progress("progress", progress), self.end_event(Some(progress))];
             return Ok(self.app.event_budget.assemble_message(self.client, &parts));
         };
+        // Only the first watch that sends an event has to look up its author.
+        let is_encoded = events.iter().all(|event| self.details.cached_text(event).get().is_some());
+        let details = EventDetails { with_authors: self.details.with_authors && !is_encoded, ..self.details };
+        let attributions =
+            details.attribute(&self.app, events.iter().map(|event| (&event.key, event.at.revision))).await?;
         let mut parts = Vec::with_capacity(2 * events.len());
-        for (at, event) in events.iter().enumerate() {
+        for ((at, event), attribution) in events.iter().enumerate().zip(attributions) {
             let revision = event.at.revision;
             let is_last = events.get(at + 1).map_or(revision <= progress, |next| next.at.revision > revision);
-            parts.push(encode_event_cached(&self.app, self.client, event, self.with_previous).clone());
+            parts.push(self.encode_event_cached(event, attribution));
             parts.push(self.end_event(is_last.then_some(revision)));
         }
         Ok(self.app.event_budget.assemble_message(self.client, &parts))
@@ -489,6 +516,16 @@ impl SseStream {
                 return Ok(events);
             }
         }
+    }
+
+    /// Encodes the `event` and `data` lines of an event. The result is cached and shared by all watches.
+    fn encode_event_cached(&self, event: &KeyEvent, attribution: Attribution) -> Bytes {
+        let encode = || {
+            let name = if event.current.is_some() { "put" } else { "delete" };
+            let lines = encode_sse_lines(name, &self.details.to_api_event(event, attribution));
+            self.app.event_budget.charge_shared_buffer_once(self.client, lines.into())
+        };
+        self.details.cached_text(event).get_or_init(encode).clone()
     }
 
     fn encode_progress(&self, name: &str, revision: u64) -> Bytes {
@@ -508,21 +545,41 @@ impl SseStream {
     }
 }
 
-fn to_api_watch_event(event: &KeyEvent, with_previous: bool) -> json::Event {
-    let previous = if with_previous { event.previous.as_ref() } else { None };
-    json::Event {
-        expired: event.expired,
-        ..response::to_api_event(&event.key, event.at.revision, event.current.as_ref(), previous)
+impl EventDetails {
+    fn previous_of(self, event: &KeyEvent) -> Option<&Versioned> {
+        event.previous.as_ref().filter(|_| self.previous_after.is_some_and(|floor| event.at.revision > floor))
+    }
+
+    fn cached_text(self, event: &KeyEvent) -> &OnceLock<Bytes> {
+        &event.as_text[usize::from(self.previous_of(event).is_some()) + 2 * usize::from(self.with_authors)]
+    }
+
+    /// Returns an attribution for each of these keys and revisions. They are all empty unless the client wants authors.
+    async fn attribute(
+        self,
+        app: &AppState,
+        changes: impl Iterator<Item = (&Bytes, u64)>,
+    ) -> Result<impl Iterator<Item = Attribution>, ReadError> {
+        let mut found = Vec::new();
+        if self.with_authors {
+            let changes = Vec::from_iter(changes.map(|(key, revision)| (key.clone(), revision)));
+            // Boxed, so that the other streams need no memory for this read.
+            found = Box::pin(app.keyspace.read_local_snapshot(move |reader| reader.attribute_changes(&changes)))
+                .await?
+                .data;
+        }
+        Ok(found.into_iter().chain(std::iter::repeat_with(Attribution::default)))
+    }
+
+    fn to_api_event(self, event: &KeyEvent, attribution: Attribution) -> json::Event {
+        let plain =
+            response::to_api_event(&event.key, event.at.revision, event.current.as_ref(), self.previous_of(event));
+        json::Event { expired: event.expired, ..with_attribution(plain, attribution) }
     }
 }
 
-/// Encodes the `event` and `data` lines of an event. The result is cached and shared by all watches.
-fn encode_event_cached<'a>(app: &AppState, client: RemoteAddr, event: &'a KeyEvent, with_previous: bool) -> &'a Bytes {
-    event.as_text[usize::from(with_previous)].get_or_init(|| {
-        let name = if event.current.is_some() { "put" } else { "delete" };
-        app.event_budget
-            .charge_shared_buffer_once(client, encode_sse_lines(name, &to_api_watch_event(event, with_previous)).into())
-    })
+fn with_attribution(event: json::Event, Attribution { time, author, message }: Attribution) -> json::Event {
+    json::Event { time: time.map(|second| Time::At(second).to_string()), author, message, ..event }
 }
 
 /// Encodes the error event that ends a stream.

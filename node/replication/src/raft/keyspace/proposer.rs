@@ -24,7 +24,7 @@ use futures_util::FutureExt;
 use muster_common::fair::{self, ClientId};
 use muster_common::{tasks, wakeups};
 use muster_store::memory;
-use muster_store::model::{ClusterOperation, Command, Outcome, Rejection, Write};
+use muster_store::model::{ClusterOperation, Outcome, Rejection, Write};
 use muster_store::state::{ApplyProgress, State};
 use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
@@ -442,7 +442,7 @@ async fn propose_batch<P: Permit>(context: Arc<Context>, mut batch: Vec<Job>, pe
 /// Returns whether a write is refused on a full disk. Deletes are allowed because they free space, and cluster settings
 /// because they are small.
 fn needs_disk_space(write: &Write) -> bool {
-    matches!(&write.command, Command::Kv(operation) if operation.needs_disk_space())
+    write.command.needs_disk_space()
 }
 
 /// Proposes the writes of several jobs as one entry, and distributes the outcomes.

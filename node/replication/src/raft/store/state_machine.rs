@@ -259,7 +259,8 @@ fn decode_membership(bytes: Option<&[u8]>) -> io::Result<StoredMembership> {
 fn may_apply_slowly(change: &StateChange) -> bool {
     let may_take_long = |write: &Write| match &write.command {
         Command::Kv(operation) => operation.may_be_slow_to_apply(),
-        Command::Cluster(operation) => matches!(operation, ClusterOperation::Expire { .. }),
+        Command::Cluster(ClusterOperation::Expire { .. } | ClusterOperation::PurgeVersions(_)) => true,
+        Command::Cluster(_) => write.command.may_visit_many_keys(),
     };
     matches!(change, StateChange::Writes { writes, .. } if writes.iter().any(may_take_long))
 }

@@ -425,7 +425,9 @@ fn load_source(
 ) -> Result<LoadedRestore, Box<dyn Error + Send + Sync>> {
     let dir = &flags.data_dir;
     let now = world::wall_clock();
-    let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
+    // The data bypasses the log, so two segments of the usual size would take longer to zero than a small restore takes.
+    let options =
+        StorageOptions { cache_bytes: flags.cache_size.0, segment_bytes: 2 << 20, ..StorageOptions::default() };
     remove_path_if_exists(&dir.join(LOADING))?;
     let storage = Storage::open(&dir.join(LOADING), &options)?;
 
@@ -545,11 +547,16 @@ fn load_keyspaces(
 fn validate_backup_item(item: Item, head: &BackupHeader) -> io::Result<Item> {
     let is_unusable = |user: &users::User| user.secrets.hash.as_deref().is_some_and(users::exceeds_max_bcrypt_cost);
     let why = match &item {
-        Item::Key(key, _) if !(1..=MAX_STORED_KEY).contains(&key.len()) => {
+        Item::Key(key, _) | Item::KeptList(key, _) | Item::KeptVersion { key, .. }
+            if !(1..=MAX_STORED_KEY).contains(&key.len()) =>
+        {
             format!("invalid key length of {} bytes; Muster allows 1 to {MAX_STORED_KEY}", key.len())
         }
         Item::Key(_, Some(found)) if found.modify_revision.max(found.create_revision) > head.revision => {
             format!("found a key that is newer than the backup's revision {}", head.revision)
+        }
+        Item::KeptVersion { revision, .. } if *revision > head.revision => {
+            format!("found a kept version that is newer than the backup's revision {}", head.revision)
         }
         Item::Users(all) if all.users.values().any(is_unusable) => {
             format!("found a password with a bcrypt cost above {}; set that password again", users::MAX_COST)

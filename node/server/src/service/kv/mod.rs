@@ -2,6 +2,7 @@
 //! have in common: checks of this node's state, and retries while there is no leader.
 
 mod arrivals;
+mod kept;
 mod key_ttl;
 mod leases;
 mod reads;
@@ -80,7 +81,7 @@ pub struct Keyspace {
     log_time: Arc<LogTimeEstimate>,
     /// The number of requests that are waiting to retry.
     retrying: AtomicU32,
-    _tasks: [AbortOnDropHandle<()>; 4],
+    _tasks: [AbortOnDropHandle<()>; 5],
 }
 
 impl Keyspace {
@@ -97,11 +98,15 @@ impl Keyspace {
             log_time.clone(),
         );
         let upgrade = raise_cluster_version_when_ready(replication.view.clone(), replication.proposer.clone());
+        let disk = DiskReads::new(state.clone());
+        let forgetting =
+            kept::forget_deleted_keys(replication.view.clone(), replication.proposer.clone(), disk.clone());
         let closed = watch::Sender::new(None);
         let fencing = close_when_fenced(replication.guard.eligibility(), closed.clone());
         let tasks = [
             tasks::spawn(watches.clone().run_dispatcher()),
             tasks::spawn(retention),
+            tasks::spawn(forgetting),
             tasks::spawn(upgrade),
             tasks::spawn(fencing),
         ];
@@ -115,7 +120,7 @@ impl Keyspace {
             leases: replication.leases.clone(),
             watches,
             _tasks: tasks.map(AbortOnDropHandle::new),
-            disk: DiskReads::new(state.clone()),
+            disk,
             log: storage.log().clone(),
             state,
             progress,
@@ -144,6 +149,11 @@ impl Keyspace {
     /// Returns the range of revisions that this node's history covers.
     pub fn history_range(&self) -> History {
         self.progress.borrow().history
+    }
+
+    /// Returns the cluster version that this node has applied.
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.view.cluster_version()
     }
 
     /// Returns for how much longer a revert has paused the history's retention.

@@ -8,8 +8,8 @@ use muster_replication::raft::ConfirmedIndex;
 use muster_replication::uptime::Uptime;
 use muster_store::disk::reads::read_with_deadline;
 use muster_store::model::kv::times::UnknownTime;
-use muster_store::model::{Cursor, Freshness, Keys, Page, PageQuery, ReadError, ReadResult, Rejection, Versioned};
-use muster_store::state::{ApplyProgress, Change, ChangeQuery, HistoryGuard, Reader};
+use muster_store::model::{Freshness, Keys, Page, PageQuery, ReadError, ReadResult, Rejection, Versioned};
+use muster_store::state::{ApplyProgress, Change, ChangeCursor, ChangeList, ChangeQuery, HistoryGuard, Reader};
 use muster_store::trace;
 use muster_store::trace::Phase;
 use muster_store::watch::Watcher;
@@ -92,24 +92,31 @@ impl Keyspace {
         query: ChangeQuery,
         freshness: Freshness,
         timeout: Duration,
-    ) -> Result<ReadResult<(Vec<Change>, Option<Cursor>)>, ReadError> {
+    ) -> Result<ReadResult<ChangeList>, ReadError> {
         self.wait_for_first_entry(Instant::now() + timeout).await?;
-        let revision = query.before.map(|before| before.revision);
+        let revision = query.before.as_ref().map(ChangeCursor::revision).or(query.revision);
         self.read_with_freshness(revision, freshness, timeout, move |reader| reader.read_changes(&query)).await
     }
 
     /// Returns the last revision before a time. The read is linearizable, because a node that is behind may lack that
     /// revision.
     pub async fn find_revision_at_time(&self, time: Time, timeout: Duration) -> Result<u64, ReadError> {
+        let second = self.resolve_time(time)?;
+        let find = move |reader: &Reader| reader.revision_at_time(second);
+        Ok(self.read_with_freshness(None, Freshness::LINEARIZABLE, timeout, find).await?.data)
+    }
+
+    /// Like [`Self::find_revision_at_time`], for [one key](Reader::key_revision_at_time).
+    pub async fn find_key_revision_at_time(&self, key: Bytes, time: Time, timeout: Duration) -> Result<u64, ReadError> {
+        let second = self.resolve_time(time)?;
+        let find = move |reader: &Reader| reader.key_revision_at_time(&key, second);
+        Ok(self.read_with_freshness(None, Freshness::LINEARIZABLE, timeout, find).await?.data)
+    }
+
+    /// Converts a time in the past to seconds since 1970.
+    pub fn resolve_time(&self, time: Time) -> Result<u64, ReadError> {
         let now = self.view.clock.now();
-        let second = time.second(now);
-        if second > now.as_secs() {
-            return Err(UnknownTime::Future.into());
-        }
-        Ok(self
-            .read_with_freshness(None, Freshness::LINEARIZABLE, timeout, move |reader| reader.revision_at_time(second))
-            .await?
-            .data)
+        Some(time.second(now)).filter(|second| *second <= now.as_secs()).ok_or(UnknownTime::Future.into())
     }
 
     /// Watches keys starting at revision `from`, or at the next revision by default. Waits up to `timeout` for

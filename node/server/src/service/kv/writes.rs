@@ -223,20 +223,29 @@ impl Keyspace {
         origin: Origin,
         deadline: Instant,
     ) -> Result<Outcome, WriteError> {
+        self.wait_until_writable(deadline).await?;
+        check_outcome(self.propose_operation(operation, origin, deadline).await?)
+    }
+
+    /// Like [`Self::submit_write`], for a command that changes no keys.
+    pub(super) async fn submit_command(
+        &self,
+        command: Command,
+        origin: Origin,
+        deadline: Instant,
+    ) -> Result<Outcome, WriteError> {
+        self.wait_until_writable(deadline).await?;
+        check_outcome(self.propose_with_retries(command, origin, deadline).await?)
+    }
+
+    async fn wait_until_writable(&self, deadline: Instant) -> Result<(), WriteError> {
         self.check_not_fenced()?;
         // Refuse the write if this node's disk is too full to apply the log. The leader would commit the write, but
         // this node could not apply it and so could not acknowledge it.
         if self.view.is_disk_too_full_to_apply() {
             return Err(WriteError::DiskFull(self.view.disk_full_message()));
         }
-        self.view.wait_until_assembled(deadline).await.map_err(WriteError::NotReady)?;
-        match self.propose_operation(operation, origin, deadline).await? {
-            Outcome::ConditionFailed { current } => Err(WriteError::ConditionFailed { current }),
-            Outcome::UnknownSession => Err(WriteError::UnknownSession),
-            Outcome::IdempotencyMismatch => Err(WriteError::IdempotencyMismatch),
-            Outcome::Rejected(rejection) => Err(WriteError::Rejected(rejection)),
-            outcome => Ok(outcome),
-        }
+        self.view.wait_until_assembled(deadline).await.map_err(WriteError::NotReady)
     }
 
     /// Proposes a write to the leader, and retries when that is safe.
@@ -250,7 +259,7 @@ impl Keyspace {
         mut deadline: Instant,
     ) -> Result<Outcome, WriteError> {
         // A node of an earlier release could not decode the write, so it must not even be forwarded.
-        let version = command.required_version();
+        let version = command.required_version().max(origin.required_version());
         if version > ClusterVersion::FIRST {
             Box::pin(self.require_version(version, deadline)).await?;
         }
@@ -266,11 +275,8 @@ impl Keyspace {
         }
         let mut partial_commits = self.state.partial_commits();
         loop {
-            // A large delete takes effect however long it takes, so wait for its outcome while it makes progress.
-            if uncertain
-                && self.state.partial_commits() > partial_commits
-                && matches!(&command, Command::Kv(operation) if operation.may_delete_many_keys())
-            {
+            // A large delete or a new rule takes effect however long it takes, so wait for its outcome while it makes progress.
+            if uncertain && self.state.partial_commits() > partial_commits && command.may_visit_many_keys() {
                 partial_commits = self.state.partial_commits();
                 deadline = deadline.max(Instant::now() + PROGRESS_TIMEOUT);
             }
@@ -336,5 +342,15 @@ impl Keyspace {
                 Err(fenced) => return Err(fenced.into()),
             }
         }
+    }
+}
+
+fn check_outcome(outcome: Outcome) -> Result<Outcome, WriteError> {
+    match outcome {
+        Outcome::ConditionFailed { current } => Err(WriteError::ConditionFailed { current }),
+        Outcome::UnknownSession => Err(WriteError::UnknownSession),
+        Outcome::IdempotencyMismatch => Err(WriteError::IdempotencyMismatch),
+        Outcome::Rejected(rejection) => Err(WriteError::Rejected(rejection)),
+        outcome => Ok(outcome),
     }
 }

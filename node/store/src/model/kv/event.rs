@@ -53,9 +53,9 @@ pub struct KeyEvent {
     pub previous: Option<Versioned>,
     /// Whether the key was deleted because its lease or TTL expired.
     pub expired: bool,
-    /// The cached encodings of the event for `/watch`, without and with `previous`. The first watch encodes the event, and
-    /// the other watches reuse the result.
-    pub as_text: [OnceLock<Bytes>; 2],
+    /// The cached encodings of the event for `/watch`, without and with `previous`, and then the same with the author. The
+    /// first watch encodes the event, and the other watches reuse the result.
+    pub as_text: [OnceLock<Bytes>; 4],
     /// The cached protobuf encodings for gRPC, without and with `previous`.
     pub as_protobuf: [OnceLock<Bytes>; 2],
     /// The cached encodings for etcd's JSON gateway, without and with `previous`.

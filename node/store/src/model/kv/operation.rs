@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use muster_api::users::Access;
+use muster_api::versions::MAX_RULES;
 use serde::{Deserialize, Serialize};
 
 use crate::model::auth::users::UserError;
@@ -281,6 +282,8 @@ pub enum Outcome {
     Rejected(Rejection),
     /// The session has expired or belongs to another user, or the sessions take too much memory; nothing changed.
     UnknownSession,
+    /// A purge has forgotten this many kept changes.
+    Purged(u64),
 }
 
 impl Outcome {
@@ -345,6 +348,12 @@ pub enum Rejection {
          the keys a TTL instead"
     )]
     TooManyLeases,
+    /// The rule to remove does not exist.
+    #[error("there is no rule for exactly this prefix")]
+    NoKeepRule,
+    /// The cluster has [`MAX_RULES`] rules already.
+    #[error("too many rules: a cluster has at most {MAX_RULES}; remove one, or use a shorter prefix")]
+    TooManyKeepRules,
 }
 
 /// The result of a successful write to the keyspace.

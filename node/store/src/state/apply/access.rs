@@ -23,6 +23,7 @@ impl Applier<'_> {
             return Ok(Outcome::Rejected(Rejection::Denied(error)));
         }
         self.record_author(write)?;
+        self.message = write.envelope.message().cloned();
         self.apply_command(&write.command)
     }
 

@@ -33,6 +33,11 @@ impl Applier<'_> {
         Ok(())
     }
 
+    /// Returns the author of the current write, if that changes keys.
+    pub(super) fn current_author(&self) -> &str {
+        self.applier_state.authors.as_ref().and_then(|newest| newest.row.latest_author()).unwrap_or_default()
+    }
+
     /// Adds the newest row to the pending batch, if it has changed.
     pub(super) fn store_changed_authors(&mut self) -> Result<(), StateError> {
         if let Some(mut newest) = self.applier_state.authors.take() {

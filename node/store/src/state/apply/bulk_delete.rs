@@ -22,6 +22,8 @@ use crate::rows::{DELETED, KEY, LEASED, LeaseKeys};
 
 /// The memory that a part needs for each of its leases, apart from the keys.
 const LEASE_BYTES: usize = 128;
+/// The same for each row in the pending batch, which has the rows of small leases and of kept versions.
+const ROW_BYTES: usize = 128;
 
 /// The rows that one part of a bulk delete changes.
 #[derive(Default)]
@@ -89,7 +91,7 @@ impl Applier<'_> {
             if let Some(id) = head.lease {
                 self.detach_key_in_bulk(&mut bulk, key, id)?;
             }
-            let deletion = self.record_delete(key, earlier_deletes.get(key)?.as_deref(), &previous);
+            let deletion = self.record_delete(key, earlier_deletes.get(key)?.as_deref(), &previous)?;
             bulk.deletions.push(&[DELETED], key, &deletion.encode());
             bulk.tombstones.push(&[KEY], key, &[]);
             self.part.deleted += 1;
@@ -101,7 +103,8 @@ impl Applier<'_> {
                 self.batch.bytes = 0;
                 must_trim_history = self.state.emergency_revision_to_trim_to().is_some();
             }
-            if bulk.memory_bytes() + self.batch.rows.len() * LEASE_BYTES > limit || must_trim_history {
+            let pending_bytes = self.batch.rows.len() * ROW_BYTES + self.batch.kept_bytes;
+            if bulk.memory_bytes() + pending_bytes > limit || must_trim_history {
                 range.start = [&name[..], &[0]].concat();
                 return Ok(bulk);
             }

@@ -243,7 +243,7 @@ impl Applier<'_> {
         };
         let stored = self.store_key_row(&put.key, row)?;
         self.record_event(false, &put.key, &stored, previous.as_deref().unwrap_or_default());
-        Ok(())
+        self.keep_change(&put.key, Some(&stored))
     }
 
     /// Stores the row of a key, moving it to the value log if it is large. Returns what the tree stores: the row or its
@@ -272,14 +272,19 @@ impl Applier<'_> {
         self.move_key_between_leases(key, head.lease, None)?;
         let name = rows::row_name(DELETED, key);
         let earlier = self.get_row(&name)?;
-        let deletion = self.record_delete(key, earlier.as_deref(), &previous);
+        let deletion = self.record_delete(key, earlier.as_deref(), &previous)?;
         self.set_row(name, Some(Bytes::copy_from_slice(&deletion.encode())));
         self.set_row(rows::row_name(KEY, key), None);
         Ok(())
     }
 
     /// Records the event of deleting the row `previous`. `earlier` is the key's last [`Deletion`]. Returns the new one.
-    pub(super) fn record_delete(&mut self, key: &[u8], earlier: Option<&[u8]>, previous: &[u8]) -> Deletion {
+    pub(super) fn record_delete(
+        &mut self,
+        key: &[u8],
+        earlier: Option<&[u8]>,
+        previous: &[u8],
+    ) -> Result<Deletion, StateError> {
         let revision = self.applier_state.applied.revision + 1;
         let history = &mut self.applier_state.applied.history;
         history.last_delete = revision;
@@ -291,7 +296,8 @@ impl Applier<'_> {
         } else {
             self.record_event(true, key, earlier, previous);
         }
-        deletion
+        self.keep_change(key, None)?;
+        Ok(deletion)
     }
 
     /// Deletes all keys in `keys`, and returns how many were deleted.

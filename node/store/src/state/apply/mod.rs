@@ -13,6 +13,7 @@
 mod access;
 mod authors;
 mod bulk_delete;
+mod kept;
 mod keys;
 mod leases;
 mod retries;
@@ -32,13 +33,14 @@ use tokio::time::Instant;
 pub(super) use self::sessions::{SessionUsage, Sessions};
 use super::generation::Generation;
 use super::history::authors::author_rows_up_to_revision;
-use super::history::times::{self, RevisionTimes};
+use super::history::times::{self, RevisionTimes, TimeLookup};
 use super::{ClusterRows, State, StateChange, StateEntry, to_apply_progress};
 use crate::engine::{BulkRows, Garbage};
 use crate::error::StateError;
 use crate::event_log::EventLogPosition;
 use crate::event_log::record::EventRecord;
 use crate::model::auth::users::Users;
+use crate::model::kept::KeepRules;
 use crate::model::lessor::TimerStart;
 use crate::model::{
     ClusterOperation, ClusterVersion, Command, Cursor, Landmarks, LeaseId, Outcome, Position, Rejection, Write, records,
@@ -67,6 +69,10 @@ pub(super) struct ApplierState {
     authors: Option<authors::NewestAuthors>,
     /// Read from the engine for the first entry.
     landmarks: Option<Landmarks>,
+    /// Read from the engine when the first key changes.
+    keep_rules: Option<KeepRules>,
+    /// The last recorded wall-clock time. Read from the engine if a kept change needs it before the next one is recorded.
+    wall_clock_time: Option<u64>,
     expiry_scan: retries::ExpiryScan,
     /// Lets tests simulate a crash after this many more batches.
     #[cfg(test)]
@@ -95,6 +101,8 @@ pub(super) struct Applier<'a> {
     is_comparison_requested: bool,
     /// Whether the current write expires leases.
     is_expiring: bool,
+    /// The message of the current write.
+    message: Option<Arc<str>>,
 }
 
 /// Changes that have not been committed yet.
@@ -109,6 +117,8 @@ struct Batch {
     full_rows: BTreeMap<Vec<u8>, Bytes>,
     /// The size in bytes of the changed rows, including the large values that they add or replace.
     bytes: usize,
+    /// The part of that size that kept versions take. Unlike `bytes`, a bulk delete does not reset it.
+    kept_bytes: usize,
     /// The encoded records for the event log, and where they start.
     events: Option<(EventLogPosition, Vec<u8>)>,
     /// The lease timers to set or remove in the lessor.
@@ -193,6 +203,7 @@ impl<'a> Applier<'a> {
             cluster_rows_changed: false,
             is_comparison_requested: false,
             is_expiring: false,
+            message: None,
         }
     }
 
@@ -396,6 +407,9 @@ impl<'a> Applier<'a> {
             }
             ClusterOperation::Expire { term, seen, leases } => self.expire_leases(*term, *seen, leases)?,
             ClusterOperation::Renew(lease) => return self.renew_lease(*lease),
+            ClusterOperation::KeepVersions { prefix, versions } => return self.set_keep_rule(prefix, *versions),
+            ClusterOperation::PurgeVersions(key) => return self.purge_versions(key),
+            ClusterOperation::ForgetDeleted(deletes) => self.forget_deleted_keys(deletes)?,
             ClusterOperation::ChangeUsers(changes) => {
                 let current = Users::clone(&self.state.users.borrow());
                 match current.apply_changes_and_encode(changes) {
@@ -417,7 +431,18 @@ impl<'a> Applier<'a> {
         let row = times::time_rows_up_to_revision(self.applier_state.applied.revision.saturating_add(1)).start;
         let first = self.get_decoded_row::<RevisionTimes>(&row)?.map_or(second, |earlier| earlier.first);
         self.set_row(row, Some(encode_row_value(&RevisionTimes { first, last: second })?));
+        self.applier_state.wall_clock_time = Some(second);
         Ok(())
+    }
+
+    /// Returns the time of the next revision in seconds since 1970, or 0 if no leader has recorded one.
+    fn latest_wall_clock_time(&mut self) -> Result<u64, StateError> {
+        if let Some(second) = self.applier_state.wall_clock_time {
+            return Ok(second);
+        }
+        // Had the pending batch a newer time, that would be cached.
+        let stored = TimeLookup::default().find(&self.generation.engine()?.snapshot(), u64::MAX)?;
+        Ok(*self.applier_state.wall_clock_time.insert(stored.unwrap_or(0)))
     }
 
     /// Deletes the times and the authors of the revisions before `revision`. If there are very many, the oldest are

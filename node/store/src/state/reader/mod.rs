@@ -4,11 +4,13 @@
 //! by reading [`forward`] from that revision. A scan also has to find the keys that were deleted since then ([`deleted`]).
 //! Scans read a large value only if their visitor asks for it.
 
+mod attribution;
 mod changes;
 mod count;
 mod deleted;
 mod event_buffers;
 mod forward;
+mod kept;
 mod leased_keys;
 mod pages;
 mod results;
@@ -24,7 +26,8 @@ use std::sync::atomic::{AtomicBool, AtomicI64};
 
 use bytes::Bytes;
 
-pub use self::changes::{Change, ChangeQuery};
+pub use self::attribution::Attribution;
+pub use self::changes::{Change, ChangeCursor, ChangeList, ChangeQuery};
 use self::deleted::DeletedKeys;
 use self::results::HeldResults;
 use self::versions::{Latest, VersionReader};
@@ -39,7 +42,7 @@ use crate::model::{
     Compare, Keys, LeaseId, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnOutcome, TxnResult, Versioned,
 };
 use crate::rows;
-use crate::rows::{APPLIED, AppliedState, History, KEY, LEASE, Lease, LeaseKeys, RowHeader};
+use crate::rows::{APPLIED, AppliedState, History, KEPT_VERSION, KEY, LEASE, Lease, LeaseKeys, RowHeader};
 use crate::values::{full_row_len, len_in_value_log};
 
 /// The maximum total size of the results of a transaction's reads.
@@ -230,7 +233,8 @@ impl Reader {
     /// Reads the value that `revision` wrote to `key`, even if that revision has been compacted. Returns `None` if this
     /// node no longer has the value, or if its copy is corrupt.
     pub(super) fn get_if_intact(&self, key: &[u8], revision: u64) -> Result<Option<Bytes>, ReadError> {
-        let latest = self.snapshot.get(&rows::row_name(KEY, key))?;
+        let kept = self.snapshot.get(&rows::kept_row_name(KEPT_VERSION, revision, key))?;
+        let latest = if kept.is_some() { kept } else { self.snapshot.get(&rows::row_name(KEY, key))? };
         let found = self.visit_key_at_revision(key, latest.as_deref(), revision, |row| {
             Ok(self.snapshot.values.resolve_stub_if_intact(Bytes::copy_from_slice(row.stored))?)
         });
@@ -281,7 +285,7 @@ impl Reader {
         Ok(RevisionView { reader: self, oldest: revision, newest: revision, earlier: &[], written: &NO_KEYS })
     }
 
-    /// Calls `visit` with each item of a backup: the settings, the users, the leases and the keys.
+    /// Calls `visit` with each item of a backup: the settings, the users, the leases, the keys and the kept versions.
     pub fn export_backup_items(&self, mut visit: impl FnMut(Item) -> ControlFlow<()>) -> Result<(), ReadError> {
         if self.applied.is_write_partially_applied() {
             return Err(ReadError::NotReady(MID_WRITE.to_owned()));
@@ -295,6 +299,9 @@ impl Reader {
                 return Ok(());
             }
         }
+        if self.export_kept_lists(&mut visit)?.is_break() {
+            return Ok(());
+        }
         // In key order, large values are scattered over the disk, so request each one some time before it is needed.
         let mut rows = self.snapshot.scan_prefix(&[KEY]).fuse();
         let mut prefetched = VecDeque::new();
@@ -304,7 +311,7 @@ impl Reader {
                 self.snapshot.values.prefetch(&stored);
                 prefetched.push_back((name, stored));
             }
-            let Some((name, stored)) = prefetched.pop_front() else { return Ok(()) };
+            let Some((name, stored)) = prefetched.pop_front() else { return self.export_kept_versions(&mut visit) };
             let key = &name[1..];
             let found = self.visit_key_at_revision(key, Some(&stored), self.revision(), |row| row.read())?;
             if visit(Item::Key(Bytes::copy_from_slice(key), found.map(KeyRecord::from))).is_break() {

@@ -75,7 +75,7 @@ fn by(origin: impl Into<Origin>, write: impl Into<Write>) -> Write {
 
 fn numbered(author: &Author, session: u128, number: u64, digest: u64) -> Origin {
     let id = WriteId { session, number, settled_below: number };
-    Origin { author: author.clone(), mark: Some(RetryId::Session { id, digest }) }
+    Origin { author: author.clone(), mark: Some(RetryId::Session { id, digest }), message: None }
 }
 
 fn denied(error: AccessError) -> Outcome {
@@ -142,7 +142,7 @@ fn a_user_with_too_many_sessions_waits_for_their_expiry() {
     assert_eq!(replica.state.session_count(), 12_986);
     assert_ne!(replica.apply([write(&bob, 0, 2)]), Outcome::UnknownSession, "it replaces an outcome");
     let concurrent = RetryId::Session { id: WriteId { session: 1, number: 2, settled_below: 1 }, digest: 0 };
-    let origin = Origin { author: bob.clone(), mark: Some(concurrent) };
+    let origin = Origin { author: bob.clone(), mark: Some(concurrent), message: None };
     assert_eq!(replica.apply([by(origin, Operation::Compact(1))]), Outcome::UnknownSession, "outcomes count too");
     assert_ne!(replica.apply([write(&ann, last + 1, 1)]), Outcome::UnknownSession);
 
@@ -170,7 +170,7 @@ fn each_revision_keeps_its_author_through_rejections_restarts_and_compactions() 
     for floor in [first, first + 6, first + 21, first + 59] {
         replica.apply([Operation::Compact(floor).into()]);
         let (changes, _) = replica.state.reader().unwrap().read_key_versions(&"a/k".into(), None, 100).unwrap();
-        let authors = changes.iter().rev().map(|change| (change.revision, change.author.as_deref()));
+        let authors = changes.iter().rev().map(|change| (change.revision, change.attribution.author.as_deref()));
         let expected = (first..).zip(names.iter().copied().map(Some)).filter(|(revision, _)| *revision >= floor);
         assert_eq!(Vec::from_iter(authors), Vec::from_iter(expected));
     }

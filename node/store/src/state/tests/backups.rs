@@ -14,14 +14,14 @@ use crate::rows::{DEADLINE, GRANTED, KEY, LEASE, LEASED};
 
 const LOG_TIME_MS: u64 = 1_000;
 
-fn load(dir: &TempDir, order: KeyOrder, items: &[Item]) -> Result<State, StateError> {
+pub(super) fn load(dir: &TempDir, order: KeyOrder, items: &[Item]) -> Result<State, StateError> {
     let state = open(dir);
     let position = Position { term: 1, index: 1 };
     state.load_backup(position, 1_000, LOG_TIME_MS, order, |add| items.iter().cloned().try_for_each(add))?;
     Ok(state)
 }
 
-fn export(state: &State) -> Vec<Item> {
+pub(super) fn export(state: &State) -> Vec<Item> {
     let mut items = Vec::new();
     let exported = state.reader().unwrap().export_backup_items(|item| {
         items.push(item);

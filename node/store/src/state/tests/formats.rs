@@ -11,6 +11,7 @@ use muster_test_support::formats::Section;
 use crate::event_log::record::{EXPIRED, EventRecord};
 use crate::model::auth::users::{UserChange, UserError, Users};
 use crate::model::backup::Item;
+use crate::model::kept::{KeepRules, KeptListRow};
 use crate::model::landmarks::Fingerprint;
 use crate::model::quota::Owner;
 use crate::model::{
@@ -84,6 +85,19 @@ fn rows_keep_their_layout() {
     section.variants::<Outcome>().variants::<Rejection>().variants::<UserError>().variants::<AccessError>();
     section.variants::<IncrementError>().variants::<LeaseKeys>().variants::<Fingerprint>();
     section.refers_to(&["Member", "Owner", "Permission", "Secrets", "Slot"]);
+    section.assert_reviewed();
+}
+
+#[test]
+fn kept_versions_keep_their_layout() {
+    let mut section = Section::new("Rows of kept versions");
+    section
+        .bytes("name of a list", rows::row_name(rows::KEPT_LIST, "key"))
+        .bytes("name of a message", rows::kept_row_name(rows::KEPT_MESSAGE, 7, b"key"))
+        .bytes("name of a version", rows::kept_row_name(rows::KEPT_VERSION, 7, b"key"))
+        .text("name of the rules", &String::from_utf8_lossy(rows::KEEP_RULES))
+        .layout::<KeptListRow<String>>("h")
+        .layout::<KeepRules>("mkept");
     section.assert_reviewed();
 }
 

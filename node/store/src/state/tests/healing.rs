@@ -20,7 +20,7 @@ fn scrub_from(state: &State, cursor: ScrubCursor) -> Vec<(ScrubCursor, u64)> {
     steps
 }
 
-fn scrub(state: &State) -> Vec<PathBuf> {
+pub(super) fn scrub(state: &State) -> Vec<PathBuf> {
     scrub_from(state, ScrubCursor::default());
     marked(state)
 }
@@ -39,7 +39,7 @@ fn comparison_request() -> Write {
     records::COMPARISON_REQUESTED.set(1).into()
 }
 
-fn digest(state: &State) -> StateDigest {
+pub(super) fn digest(state: &State) -> StateDigest {
     write(state, comparison_request());
     state.take_checkpoint().unwrap().finish().unwrap()
 }

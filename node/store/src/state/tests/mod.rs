@@ -22,6 +22,7 @@ mod formats;
 mod garbage;
 mod healing;
 mod history;
+mod kept;
 mod leases;
 mod levels;
 mod model;

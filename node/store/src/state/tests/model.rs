@@ -27,9 +27,28 @@ pub(super) struct Model {
     pub(super) leases: BTreeMap<LeaseId, u64>,
     /// The results of the last transaction.
     pub(super) results: Vec<StepResult>,
+    pub(super) rules: BTreeMap<Bytes, u32>,
+    /// The kept changes of each key, oldest first.
+    pub(super) kept: BTreeMap<Bytes, Vec<Kept>>,
+    /// The first revision that each of these lists ever had.
+    pub(super) kept_since: BTreeMap<Bytes, u64>,
+    /// The time, the author and the message of the write in progress.
+    writing: Kept,
+    /// The time and the author of each revision.
+    written: BTreeMap<u64, Kept>,
     remembered: BTreeMap<String, (u64, Outcome, u64)>,
     /// The keys and the events of the write in progress.
     next: (Store, Vec<KeyEvent>),
+}
+
+/// A kept change of a key.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Kept {
+    pub(super) revision: u64,
+    pub(super) value: Option<Versioned>,
+    pub(super) time: Option<u64>,
+    pub(super) author: Option<String>,
+    pub(super) message: Option<String>,
 }
 
 /// The state picks the id of a key's own lease. The model uses this one for all of them.
@@ -155,7 +174,13 @@ impl Model {
             return if *digest == idempotency.digest { outcome.clone() } else { Outcome::IdempotencyMismatch };
         }
         self.next = (self.at(self.revision), Vec::new());
+        self.writing.author = write.author_label().map(String::from);
+        self.writing.message = write.envelope.message().map(ToString::to_string);
         let outcome = match &write.command {
+            Command::Cluster(ClusterOperation::PurgeVersions(key)) => {
+                let list = self.kept.get_mut(key);
+                Ok(Outcome::Purged(list.map_or(0, |list| list.drain(..list.len() - 1).count() as u64)))
+            }
             Command::Kv(operation) => self.operate(operation, position),
             Command::Cluster(operation) => self.administer(operation, position).map(|()| Outcome::Configured),
         };
@@ -183,9 +208,41 @@ impl Model {
                 }
             }
             ClusterOperation::Renew(id) => *self.leases.get_mut(id).ok_or(Rejection::NoLease(*id))? = position.index,
+            ClusterOperation::NoteTime(second) => self.writing.time = Some(*second),
+            ClusterOperation::KeepVersions { prefix, versions: 0 } => {
+                self.rules.remove(prefix).ok_or(Rejection::NoKeepRule)?;
+            }
+            ClusterOperation::KeepVersions { prefix, versions } => {
+                self.rules.insert(prefix.clone(), *versions);
+                for (key, found) in self.at(self.revision) {
+                    if key.starts_with(prefix) && found.lease.is_none() && !self.kept.contains_key(&key) {
+                        let revision = found.modify_revision;
+                        let known = self.written.get(&revision).filter(|_| revision >= self.floor);
+                        self.keep(&key, Kept { revision, value: Some(found), ..known.cloned().unwrap_or_default() });
+                    }
+                }
+            }
+            ClusterOperation::ForgetDeleted(deletes) => self.kept.retain(|key, list| {
+                list.last().is_none_or(|last| last.value.is_some() || !deletes.contains(&(key.clone(), last.revision)))
+            }),
             _ => {}
         }
+        self.trim_kept();
         Ok(())
+    }
+
+    fn keep(&mut self, key: &Bytes, change: Kept) {
+        self.kept_since.entry(key.clone()).or_insert(change.revision);
+        self.kept.entry(key.clone()).or_default().push(change);
+    }
+
+    fn trim_kept(&mut self) {
+        self.kept.retain(|key, list| {
+            let rule = self.rules.iter().filter(|(prefix, _)| key.starts_with(prefix)).max_by_key(|(it, _)| it.len());
+            list.drain(..list.len().saturating_sub(rule.map_or(0, |(_, versions)| *versions as usize)));
+            !list.is_empty()
+        });
+        self.kept_since.retain(|key, _| self.kept.contains_key(key));
     }
 
     fn operate(&mut self, operation: &Operation, position: Position) -> Result<Outcome, Rejection> {
@@ -347,6 +404,9 @@ impl Model {
     }
 
     fn change(&mut self, key: &Bytes, current: Option<Versioned>) {
+        if self.kept.contains_key(key) || current.as_ref().is_some_and(|current| current.lease.is_none()) {
+            self.keep(key, Kept { revision: self.revision + 1, value: current.clone(), ..self.writing.clone() });
+        }
         let (store, events) = &mut self.next;
         let previous = store.remove(key);
         store.extend(current.clone().map(|current| (key.clone(), current)));
@@ -368,6 +428,8 @@ impl Model {
             self.revision += 1;
             self.stores.insert(self.revision, self.next.0.clone());
             self.events.append(&mut self.next.1);
+            self.written.insert(self.revision, Kept { message: None, ..self.writing.clone() });
+            self.trim_kept();
         }
         self.revision
     }

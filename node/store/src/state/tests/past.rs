@@ -99,24 +99,21 @@ fn the_changes_of_a_prefix_are_read_backwards_in_bounded_pages() {
     write_all(&state, [put("rare", "v")]);
     write_all(&state, (0..1_500).map(|n| put(&format!("a/{n:04}"), "v")));
     let revision = write_all(&state, [delete_prefix("a/")]);
-    let query = |prefix: &'static str, before| ChangeQuery {
-        keys: Keys::Prefix(prefix.into()),
-        before,
-        limit: 2,
-        with_previous: false,
-    };
+    let query =
+        |prefix: &'static str, before| ChangeQuery { before, ..ChangeQuery::new(Keys::Prefix(prefix.into()), 2) };
 
     // A page in the middle of a large revision costs no more than the first.
     for (before, keys) in [(None, ["a/1499", "a/1498"]), (Some(Cursor { revision, index: 700 }), ["a/0699", "a/0698"])]
     {
-        let (changes, _) = limited_reader(&state, 30).read_changes(&query("a/", before)).unwrap();
+        let changes =
+            limited_reader(&state, 30).read_changes(&query("a/", before.map(ChangeCursor::History))).unwrap().changes;
         assert_eq!(Vec::from_iter(changes.into_iter().map(|change| change.key)), keys);
     }
 
     let read = |before| state.reader().unwrap().read_changes(&query("rare", before)).unwrap();
-    let (changes, next) = read(None);
+    let ChangeList { changes, next, .. } = read(None);
     assert!(changes.is_empty() && next.is_some(), "the first page ends before the start of the history");
-    let (changes, next) = read(next);
+    let ChangeList { changes, next, .. } = read(next);
     assert_eq!((changes[0].revision, next), (2, None));
 }
 

@@ -21,7 +21,8 @@ use super::*;
 use crate::integrity::scrub::{Scrub, ScrubCursor};
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::{
-    Compare, Cursor, Field, Increment, KeyEvent, LeaseId, Lifetime, Rejection, Step, StepResult, Txn, TxnOutcome,
+    Author, Compare, Cursor, Field, Increment, KeyEvent, LeaseId, Lifetime, Origin, Rejection, Step, StepResult, Txn,
+    TxnOutcome,
 };
 use crate::rows::{APPLIED, parse_applied_state};
 use crate::threads::sleep;
@@ -51,6 +52,8 @@ struct Features {
     crashes: bool,
     /// Whether the node may drop history that was not compacted.
     limits_history: bool,
+    /// Whether there are rules for kept versions, and writes with authors and messages.
+    keeps_versions: bool,
 }
 
 struct Run<'a> {
@@ -153,7 +156,7 @@ fn filler(number: u32) -> Bytes {
 }
 
 /// Replaces the id of a key's own lease with the id that the model uses for such leases.
-fn normal(found: &Versioned) -> Versioned {
+pub(super) fn normal(found: &Versioned) -> Versioned {
     Versioned { lease: found.lease.map(|id| if id.0.get() > LEASES { OF_A_KEY } else { id }), ..found.clone() }
 }
 
@@ -175,6 +178,7 @@ impl<'a> Run<'a> {
             uses_everything,
             crashes: turn % 4 != 1,
             limits_history: uses_everything && matches!(turn % 5, 0 | 3),
+            keeps_versions: uses_everything && turn % 3 != 2,
         };
         eprintln!("seed {seed}: {features:?}");
         let options = StorageOptions::tiny(seed);
@@ -304,6 +308,7 @@ impl<'a> Run<'a> {
         let condition = conditions.get(self.dice.random_range(0..9)).cloned().unwrap_or_default();
         let index = self.log.len() as u64;
         let write: Write = match self.dice.random_range(0..100) {
+            _ if self.features.keeps_versions && self.one_in(10) => self.write_for_kept_versions(),
             0..8 => Operation::Delete(self.key(), condition).into(),
             8..11 => Operation::DeletePrefix(self.key().slice(..1)).into(),
             _ if !self.features.uses_everything => Operation::Put(Put::new(self.key(), self.value()), condition).into(),
@@ -322,7 +327,34 @@ impl<'a> Run<'a> {
         };
         let key = self.one_in(8).then(|| format!("retry {}", self.dice.random_range(0..3)));
         let mark = key.map(|key| Idempotency { key, digest: self.dice.random_range(0..2) });
+        if self.features.keeps_versions && self.one_in(2) {
+            let author = Author::Certificate(format!("user {}", self.dice.random_range(0..2)));
+            let message = self.one_in(2).then(|| format!("entry {index}").into());
+            let origin = Origin { author, mark: mark.map(crate::model::RetryId::Key), message };
+            return Write { envelope: Envelope::Authored(origin), ..write };
+        }
         Write { envelope: mark.map_or(Envelope::Bare, Envelope::keyed), ..write }
+    }
+
+    fn write_for_kept_versions(&mut self) -> Write {
+        match self.dice.random_range(0..10) {
+            0..4 => {
+                let prefix = ["", "a", "a/", "b", "0/00"][self.dice.random_range(0..5)].into();
+                ClusterOperation::KeepVersions { prefix, versions: [0, 0, 1, 3, 9][self.dice.random_range(0..5)] }
+            }
+            4 => ClusterOperation::PurgeVersions(self.key()),
+            5 => {
+                // Some of these keys exist, or have a later delete.
+                let (keys, age) = (self.sample_keys(), self.dice.random_range(0..2));
+                let revision = |key: &Bytes| Some(self.model.kept.get(key)?.iter().nth_back(age)?.revision);
+                ClusterOperation::ForgetDeleted(
+                    keys.iter().map(|key| (key.clone(), revision(key).unwrap_or(0))).collect(),
+                )
+            }
+            6 => return Operation::Compact(self.model.revision).into(),
+            _ => ClusterOperation::NoteTime(1_000 + self.log.len() as u64 + self.dice.random_range(0..3)),
+        }
+        .into()
     }
 
     /// Returns writes of adjacent or scattered fillers. Their values do not compress.
@@ -530,6 +562,9 @@ impl<'a> Run<'a> {
         self.check_versions(&reader);
         self.check_changes(&reader);
         self.check_small_reads();
+        if self.features.keeps_versions {
+            self.check_kept_versions(&reader);
+        }
         let id = self.lease();
         let with = |id| latest.iter().filter(move |(_, found)| found.lease == Some(id)).map(|(key, _)| key.clone());
         assert_eq!(
@@ -590,12 +625,42 @@ impl<'a> Run<'a> {
         );
     }
 
+    fn check_kept_versions(&mut self, reader: &Reader) {
+        kept::check_rows(&self.state, &self.model);
+        let keys = if self.one_in(2) { Keys::ALL } else { self.keys() };
+        if self.one_in(4) {
+            kept::check_changes_before_history(reader, &self.model, keys);
+        }
+        for key in self.sample_keys() {
+            kept::check_list(reader, &self.model, &key);
+            // Most revisions are far from a kept version, so look around those.
+            let list = self.model.kept.get(&key).map_or(&[][..], |list| list);
+            let near = list.get(self.dice.random_range(0..=list.len())).map_or(self.model.revision, |it| it.revision);
+            let revision = near.saturating_sub(self.dice.random_range(0..3));
+            if kept::check_state_at(reader, &self.model, &key, revision) && revision < self.model.oldest() {
+                self.note("read of a kept version");
+            }
+            let keys = Keys::Prefix(key.slice(..self.dice.random_range(0..=key.len())));
+            if self.one_in(3) && kept::check_undo(reader, &self.model, keys, near) {
+                self.note("undo from kept versions");
+            }
+        }
+        if self.one_in(30) {
+            kept::check_restore(&self.state, &self.model);
+        }
+    }
+
     /// Reads the changes of some keys backwards, for a few pages.
     fn check_changes(&mut self, reader: &Reader) {
         let keys = if self.one_in(3) { Keys::ALL } else { self.keys() };
         let start = self.one_in(2).then(|| Cursor::start_of_revision(self.revision().min(self.model.revision)));
         let limit = self.dice.random_range(1..9);
-        let mut query = ChangeQuery { keys, before: start, limit, with_previous: true };
+        let mut query = ChangeQuery {
+            before: start.map(ChangeCursor::History),
+            with_previous: true,
+            ..ChangeQuery::new(keys, limit)
+        };
+        let mut end = None;
         let mut found = Vec::new();
         for _ in 0..3 {
             let page = reader.read_changes(&query);
@@ -604,21 +669,29 @@ impl<'a> Run<'a> {
                 assert!(oldest <= self.model.floor.max(self.model.complete_from));
                 return assert!(start.is_some_and(|start| start.revision < oldest), "{query:?}");
             }
-            let (changes, next) = page.unwrap();
+            let ChangeList { changes, next, .. } = page.unwrap();
             assert!(changes.len() <= limit);
             found.extend(changes);
+            end = if let Some(ChangeCursor::History(at)) = next { Some(at) } else { None };
             query.before = next;
-            if next.is_none() {
+            if end.is_none() {
                 break;
             }
         }
         // The size limit may have taken older events meanwhile.
         self.adopt_history_start();
         let oldest = self.model.floor.max(self.model.complete_from);
-        found.retain(|change| change.revision >= oldest || !self.features.limits_history);
-        let is_read = |at| start.is_none_or(|start| at < start) && query.before.is_none_or(|end| at >= end);
+        found.retain(|change| {
+            change.revision >= oldest || !(self.features.limits_history || self.features.keeps_versions)
+        });
+        let is_read = |at| start.is_none_or(|start| at < start) && end.is_none_or(|end| at >= end);
         let expected = self.model.events_of(&query.keys, oldest).into_iter().rev().filter(|event| is_read(event.at));
         let rows = |change: &Change| [&change.current, &change.previous].map(|row| row.as_ref().map(normal));
+        // A compaction hides what its own revision has replaced, unless that is kept.
+        let expected = expected.map(|event| {
+            let is_kept = self.model.kept.get(&event.key).is_some_and(|list| list[0].revision < event.at.revision);
+            KeyEvent { previous: event.previous.filter(|_| is_kept || event.at.revision > self.model.floor), ..event }
+        });
         assert_eq!(
             Vec::from_iter(found.iter().map(|change| (change.revision, change.key.clone(), rows(change)))),
             Vec::from_iter(expected.map(|event| (event.at.revision, event.key, [event.current, event.previous]))),
@@ -807,7 +880,7 @@ async fn the_state_agrees_with_the_model() {
         }
         run.close().await;
         eprintln!("{:?}", run.seen);
-        run.seen.len() == 11
+        run.seen.len() == 13
     })
     .await;
 }

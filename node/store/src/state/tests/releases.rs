@@ -27,6 +27,10 @@ use crate::values::Stub;
 const MISSING_VARIANTS: &[&str] = &[
     "Author::Certificate",
     "Author::Unproven",
+    "Encoded::ForgetDeleted",
+    "Encoded::KeepVersions",
+    "Encoded::PurgeVersions",
+    "Envelope::WithMessage",
     "IpAddr::V6",
     "Owner::Node",
     "Owner::Unknown",
@@ -34,7 +38,7 @@ const MISSING_VARIANTS: &[&str] = &[
     "Step::Switch",
 ];
 /// Likewise, the kinds of rows of `/kv` that no fixture has yet.
-const MISSING_ROWS: &[&str] = &[];
+const MISSING_ROWS: &[&str] = &["h", "mkept", "n", "v"];
 
 fn unpack_all(name: &str) -> Vec<TempDir> {
     let fixtures = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../testing/e2e/testdata/formats");
