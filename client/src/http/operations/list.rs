@@ -14,7 +14,7 @@ use super::write::CallFuture;
 #[cfg(doc)]
 use crate::api::ErrorCode;
 use crate::api::Key;
-use crate::api::kv::{Consistency, Item, Page};
+use crate::api::kv::{Consistency, Item, MAX_PAGE, Page};
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::transport::target::RequestTarget;
@@ -30,7 +30,7 @@ pub struct ListBuilder {
     keys_only: bool,
     with_ttl: bool,
     freshness: Freshness,
-    page_size: Option<usize>,
+    page_size: usize,
     /// The cluster of the earlier pages. Their revision means another state in its successor.
     cluster: Option<Uuid>,
     timeout: Option<Duration>,
@@ -70,7 +70,7 @@ impl Client {
             keys_only: false,
             with_ttl: false,
             freshness: Freshness::default(),
-            page_size: None,
+            page_size: MAX_PAGE,
             cluster: None,
             timeout: None,
         }
@@ -97,9 +97,9 @@ impl ListBuilder {
         self
     }
 
-    /// Sets the number of keys for each page, 1 to 1,000. Default: 100.
+    /// Sets the number of keys for each page, 1 to 1,000. Default: 1,000. A page also ends once it has 4 MiB.
     pub fn page_size(mut self, keys: usize) -> Self {
-        self.page_size = Some(keys);
+        self.page_size = keys;
         self
     }
 
@@ -110,7 +110,7 @@ impl ListBuilder {
             .with_query_bytes("delimiter", self.delimiter.as_ref())
             .with_query_bytes("start_after", self.start_after.as_ref())
             .with_optional_query("keys_only", self.keys_only.then_some(true))
-            .with_optional_query("limit", self.page_size);
+            .with_query("limit", self.page_size);
         self.client.check_cluster_not_replaced(&mut self.cluster)?;
         let (response, lacks_ttls) =
             self.client.read_keys_and_ttls(target, self.with_ttl, self.freshness, self.timeout).await?;
