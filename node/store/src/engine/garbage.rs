@@ -11,16 +11,18 @@
 //! level 6   older rows                     ─┴> level 6: live rows only
 //! ```
 //!
-//! - Only the estimate starts any work, so a tree with little garbage is read once after a start, and never merged.
+//! - A tree with little garbage is read once after a start. It is merged only if tombstones or many runs slow its scans.
 //! - While writes continue, regular merges get some time to free the garbage first. Under heavy writes they always do.
 //! - The work takes a limited share of the time, and a merge gives way if level 0 fills up meanwhile.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use lsm_tree::InternalValue;
 
 use super::Engine;
 use super::levels::{LAST_LEVEL, Level};
+use super::view::Tables;
 use crate::disk::DiskState;
 use crate::error::StateError;
 use crate::log;
@@ -34,6 +36,11 @@ const MIN_FLUSH_BYTES: u64 = 256 << 10;
 /// rows. They take little space, but the first scan of their range has to read them all.
 const MIN_TOMBSTONES: u64 = 4_096;
 const MAX_SMALL_TREE_BYTES: u64 = 256 << 20;
+
+/// A seek in one run takes about as long as merging this many bytes.
+const MERGED_BYTES_PER_SEEK: u64 = 1 << 10;
+/// Fewer seeks than this take less time than the fsyncs of a merge.
+const MIN_EXTRA_SEEKS: u64 = 2_048;
 
 /// A merge on request must free at least the size of the tables divided by this.
 const REQUESTED_SHARE: u64 = 64;
@@ -53,8 +60,9 @@ pub(crate) struct Garbage {
 /// When the garbage in the tables was last looked at.
 #[derive(Debug, Default)]
 pub(super) struct MergeSchedule {
-    /// The number of committed batches at the last call, which reveals an idle engine.
-    seen_batches: u64,
+    /// The number of committed batches at the last call, which reveals an idle engine. At the first call, it is about to
+    /// replay its log.
+    seen_batches: Option<u64>,
     /// Since when the estimate has justified some work.
     due_since: Option<Instant>,
     pause_until: Option<Instant>,
@@ -139,7 +147,7 @@ impl Engine {
             let status = self.shared.status.lock();
             (status.committed.batches, status.garbage, status.view.tables.bytes, status.view.memtable.bytes)
         };
-        let is_idle = std::mem::replace(&mut schedule.seen_batches, batches) == batches;
+        let is_idle = schedule.seen_batches.replace(batches) == Some(batches);
         let is_urgent = is_idle || disk.is_full();
         if is_urgent && memtable_bytes + garbage.unflushed_values >= MIN_FLUSH_BYTES {
             self.flush()?;
@@ -149,7 +157,8 @@ impl Engine {
         let has_history_moved = schedule.history_start != Some(self.event_log().deleted_before_revision());
         let suspected_bytes = garbage.rows + if has_history_moved { garbage.deletions } else { 0 };
         let is_worthwhile = |bytes| frees_enough_space(bytes, table_bytes, thresholds.min_garbage_bytes, disk);
-        let slows_scans = is_idle && has_many_tombstones(&self.estimate_levels());
+        let has_many_runs = seeks_outweigh_merge(&self.shared.status.lock().view.tables);
+        let slows_scans = has_many_runs || (is_idle && has_many_tombstones(&self.estimate_levels()));
         let needs_merge = slows_scans || is_worthwhile(suspected_bytes.min(table_bytes));
         if !needs_merge && garbage.unflushed_values < thresholds.min_garbage_bytes {
             schedule.due_since = None;
@@ -275,6 +284,12 @@ impl Engine {
 /// the tables.
 fn frees_enough_space(garbage_bytes: u64, table_bytes: u64, min_bytes: u64, disk: DiskState) -> bool {
     garbage_bytes >= min_bytes && (disk.is_full() || garbage_bytes >= table_bytes / 4)
+}
+
+/// Returns whether scans have spent as much time on the runs of level 0 as a merge of all tables would take. Each flush
+/// restarts the count, so this adds no merges under heavy writes.
+fn seeks_outweigh_merge(tables: &Tables) -> bool {
+    tables.extra_seeks.load(Relaxed) >= MIN_EXTRA_SEEKS.max(tables.bytes / MERGED_BYTES_PER_SEEK)
 }
 
 /// See [`MIN_TOMBSTONES`].

@@ -5,6 +5,8 @@
 use std::collections::HashMap;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use lsm_tree::merge::Merger;
@@ -43,6 +45,8 @@ pub(super) struct Tables {
     pub(super) rows: u64,
     /// The number of runs in level 0.
     pub(super) runs: usize,
+    /// How many seeks the scans of these tables would have saved if level 0 had been merged.
+    pub(super) extra_seeks: AtomicU64,
     // Looks up a row in the tables. `get` and `overlapping_runs` are closures because `lsm-tree` does not export the
     // type that they capture.
     pub(super) get: Box<TableGet>,
@@ -59,6 +63,7 @@ impl Tables {
             bytes: tables.iter_levels().map(|level| level.size()).sum(),
             rows: tables.iter_tables().map(|table| table.metadata.item_count).sum(),
             runs: tables.l0().run_count(),
+            extra_seeks: AtomicU64::new(0),
             get: Box::new(move |row| {
                 let hash = Filter::get_hash(row);
                 for table in tables.iter_levels().flat_map(|level| level.iter()).filter_map(|run| run.get_for_key(row))
@@ -81,7 +86,13 @@ impl Tables {
 
     /// Returns a stand-in that only identifies this set of tables in the [cache](super::read_cache). It has no rows.
     pub(super) fn without_files(&self) -> Self {
-        Self { sizes: HashMap::new(), get: Box::new(|_| Ok(None)), overlapping_runs: Box::new(|_| Vec::new()), ..*self }
+        Self {
+            sizes: HashMap::new(),
+            extra_seeks: AtomicU64::new(0),
+            get: Box::new(|_| Ok(None)),
+            overlapping_runs: Box::new(|_| Vec::new()),
+            ..*self
+        }
     }
 
     /// Iterates over the rows from `start` to `end`. `lsm-tree`'s own iterator would hide the tombstones.
@@ -99,7 +110,9 @@ impl Tables {
     }
 
     fn scan_versions(&self, range: &Range) -> impl DoubleEndedIterator<Item = lsm_tree::Result<InternalValue>> + use<> {
-        let runs = (self.overlapping_runs)(range).into_iter().map(|run| {
+        let runs = (self.overlapping_runs)(range);
+        self.extra_seeks.fetch_add(runs.len().min(self.runs).saturating_sub(1) as u64, Relaxed);
+        let runs = runs.into_iter().map(|run| {
             let range = range.clone();
             run.into_iter().flat_map(move |table| table.range(range.clone()))
         });

@@ -115,6 +115,25 @@ fn little_garbage_and_a_busy_key_cause_no_work_but_a_request_does() {
 }
 
 #[test]
+fn runs_are_merged_once_scans_have_paid_for_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open(&dir);
+    for keys in [["a", "z"], ["b", "y"], ["c", "x"]] {
+        for key in keys {
+            write(&state, put(key, "."));
+        }
+        state.persist().unwrap();
+    }
+    let before = page(&state, &everything());
+    let runs_after_scans = |scans| {
+        (0..scans).for_each(|_| assert_eq!(page(&state, &everything()), before));
+        (0..2).for_each(|_| state.reclaim_space(roomy_disk()).unwrap());
+        lsm_tree::AbstractTree::l0_run_count(state.current_generation().engine().unwrap().tree())
+    };
+    assert_eq!([10, 1_024, 1].map(runs_after_scans), [3, 0, 0]);
+}
+
+#[test]
 fn regular_merges_get_some_time_while_writes_continue() {
     let dir = tempfile::tempdir().unwrap();
     let state = open(&dir);
