@@ -15,8 +15,11 @@ pub(crate) struct ClusterClock {
 impl ClusterClock {
     /// Asks a node for the current time.
     pub(crate) async fn fetch(client: &Client) -> Result<Self, Error> {
-        let time_ms = client.admin().status().await?.time_ms;
-        Ok(Self { time_ms, read_at: Instant::now() })
+        Ok(Self::starting_at(client.admin().status().await?.time_ms))
+    }
+
+    pub(crate) fn starting_at(time_ms: u64) -> Self {
+        Self { time_ms, read_at: Instant::now() }
     }
 
     /// Returns the cluster's current time in milliseconds since the Unix epoch.

@@ -27,7 +27,7 @@ use super::clock::ClusterClock;
 pub(crate) const FORMAT: u32 = 2;
 
 /// A key and its value or values.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(crate) struct KeyLine {
     pub(crate) key: Key,
     pub(crate) latest: ExportedValue,
@@ -35,7 +35,7 @@ pub(crate) struct KeyLine {
     pub(crate) siblings: Vec<ExportedValue>,
 }
 
-#[derive(Debug, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ExportedValue {
     /// The value, or `None` for a delete that is concurrent with another value.
     pub(crate) value: Option<Value>,
@@ -77,6 +77,15 @@ impl KeyLine {
     /// Iterates over all values of the key, oldest first.
     pub(crate) fn values(&self) -> impl Iterator<Item = &ExportedValue> {
         self.siblings.iter().chain([&self.latest])
+    }
+
+    /// Estimates the bytes that the line takes in memory.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let bytes = |content: &ExportedValue| {
+            let value = content.value.as_ref().map_or(0, |value| value.0.len());
+            size_of::<Self>() + value + content.content_type.as_ref().map_or(0, String::len)
+        };
+        self.key.as_bytes().len() + self.values().map(bytes).sum::<usize>()
     }
 
     pub(crate) fn has_expired(&self, clock: ClusterClock) -> bool {

@@ -32,13 +32,15 @@ use crate::output::{self, Format};
 
 const INCOMPLETE: &str = "the import is incomplete, and can be repeated";
 
+/// Keys that take up to this much memory are kept after their validation, so that the file is parsed only once.
+const MAX_KEPT_BYTES: usize = 16 << 20;
 /// The thread that parses the file passes on this many keys at a time, or fewer once they have this many bytes.
 const CHUNK_KEYS: usize = 256;
 const CHUNK_BYTES: usize = 1 << 20;
 
 type KeyLines = Box<dyn Iterator<Item = io::Result<KeyLine>>>;
 
-/// An opened file of keys, which is read twice: to validate it, and to write its keys.
+/// An opened file of keys. A large one is read twice: to validate it, and to write its keys.
 struct ImportFile {
     /// The input from its start, for the first reading.
     source: Box<dyn Read>,
@@ -72,7 +74,7 @@ pub(super) async fn import_file(
     let refused = |error| Failure::from_file_error(path, &error).with_context("nothing was written");
     let source = ImportFile::open(path, options).map_err(refused)?;
     let clock = ClusterClock::fetch(client).await?;
-    let ValidatedImport { summary, largest, rest } = source.validate(clock).map_err(refused)?;
+    let ValidatedImport { summary, largest, rest } = source.validate(clock, MAX_KEPT_BYTES).map_err(refused)?;
     let Summary { keyspace, keys, skipped, flagged, is_partial } = summary;
 
     // Write the largest value first, so that a size limit stops the import early.
@@ -145,7 +147,7 @@ impl ImportFile {
         Ok(Self { source: Box::new(io::Cursor::new(start).chain(source)), file, is_backup, options })
     }
 
-    fn validate(self, clock: ClusterClock) -> io::Result<ValidatedImport> {
+    fn validate(self, clock: ClusterClock, max_kept_bytes: usize) -> io::Result<ValidatedImport> {
         let Self { mut source, mut file, is_backup, options } = self;
         let read = if is_backup { formats::read_backup } else { formats::read_json };
         if is_backup {
@@ -157,18 +159,27 @@ impl ImportFile {
         }
         let mut progress = Progress::for_keys("checking", None);
         let (mut number, mut largest, mut largest_number, mut largest_size) = (0_u64, None, 0, 0);
+        let (mut kept, mut bytes) = (Vec::new(), 0_usize);
         let summary = read(&mut source, options, &mut |line| {
             number += 1;
             progress.advance(1);
             let size = largest_value_size(&line, clock);
             if size > largest_size {
-                (largest, largest_number, largest_size) = (Some(line), number, size);
+                (largest, largest_number, largest_size) = (Some(line.clone()), number, size);
+            }
+            bytes = bytes.saturating_add(line.memory_bytes());
+            if bytes <= max_kept_bytes {
+                kept.push(line);
             }
             Ok(())
         })?;
 
-        file.rewind()?;
-        let lines = read_in_background(move |each| read(&mut file, options, each))?;
+        let lines: KeyLines = if bytes <= max_kept_bytes {
+            Box::new(kept.into_iter().map(Ok))
+        } else {
+            file.rewind()?;
+            read_in_background(move |each| read(&mut file, options, each))?
+        };
         let largest_key = largest.as_ref().map(|line| line.key.clone());
         let rest = (1..).zip(lines).filter_map(move |(number, line)| match line {
             Ok(line) if number <= largest_number && Some(&line.key) == largest_key.as_ref() => None,
@@ -196,7 +207,7 @@ fn read_in_background(read: impl FnOnce(EachKey<'_>) -> io::Result<Summary> + Se
         let send = |chunk| chunks.send(chunk).map_err(|_| io::Error::other("the import has stopped"));
         let (mut chunk, mut bytes) = (Vec::new(), 0);
         read(&mut |line| {
-            bytes += line.values().flat_map(|content| &content.value).map(|value| value.0.len()).sum::<usize>();
+            bytes += line.memory_bytes();
             chunk.push(line);
             if chunk.len() == CHUNK_KEYS || bytes >= CHUNK_BYTES {
                 bytes = 0;
@@ -301,4 +312,24 @@ async fn write_siblings(
         if index == 0 { write } else { write.context(&RingContext::empty()) }.await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_gives_the_same_writes_whether_its_keys_are_kept_or_read_again() {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        let lines = [("a", "old"), ("b", "1"), ("a", "largest"), ("c", "2"), ("a", "new")];
+        lines.iter().for_each(|(key, text)| writeln!(file, "{}", json!({ "key": key, "text": text })).unwrap());
+        let spell = |line: KeyLine| format!("{}={}", line.key, line.latest.value.unwrap().0.escape_ascii());
+        for max_kept_bytes in [0, 3 * size_of::<KeyLine>(), MAX_KEPT_BYTES] {
+            let opened = ImportFile::open(file.path(), ReadOptions::default()).unwrap();
+            let ValidatedImport { largest, rest, .. } =
+                opened.validate(ClusterClock::starting_at(0), max_kept_bytes).unwrap();
+            let writes = Vec::from_iter(largest.into_iter().chain(rest.map(Result::unwrap)).map(spell));
+            assert_eq!(writes, ["a=largest", "b=1", "c=2", "a=new"]);
+        }
+    }
 }
