@@ -58,15 +58,17 @@ impl Source {
         let root = directory.canonicalize().map_err(unusable)?;
         let mut ignored = if filter.include_ignored { None } else { IgnoredFiles::under(&root).map_err(unusable)? };
         let mut source = Self { excluded: filter.exclude.clone(), ..Self::default() };
-        let mut pending = vec![PathBuf::new()];
+        let mut pending = vec![(PathBuf::new(), root.clone())];
         let (mut paths, mut bytes) = (0, 0);
-        while let Some(name) = pending.pop() {
-            let found = read_path(&root, &name, &mut ignored);
+        while let Some((name, location)) = pending.pop() {
+            let found = read_path(&root, &name, location, &mut ignored);
             match found.map_err(|error| Failure::from_file_error(&directory.join(&name), &error))? {
                 Found::Directory(children) if children.is_empty() && !prune_empty => {
                     source.empty.insert(name);
                 }
-                Found::Directory(children) => pending.extend(children.into_iter().filter(|it| !source.excludes(it))),
+                Found::Directory(children) => {
+                    pending.extend(children.into_iter().filter(|(it, _)| !source.excludes(it)))
+                }
                 Found::File(content) => {
                     if !filter.allow_any_name
                         && let Err(why) = check_file_name(name.as_os_str().as_bytes())
@@ -158,30 +160,33 @@ impl Source {
 }
 
 enum Found {
-    /// The paths of the directory's entries, relative to the root.
-    Directory(Vec<PathBuf>),
+    /// The name and the location of each entry, for [`read_path`].
+    Directory(Vec<(PathBuf, PathBuf)>),
     File(Vec<u8>),
     Ignored,
 }
 
-/// Reads the path `name` under the canonical path `root`. A repository is untrusted: a link must not publish other files
-/// of the machine, an ignored file, or the credentials in `.git`.
-fn read_path(root: &Path, name: &Path, ignored: &mut Option<IgnoredFiles>) -> io::Result<Found> {
+/// Reads the path `name` under the canonical path `root`. `location` is the same path, canonical except for its last name.
+///
+/// A repository is untrusted: a link must not publish other files of the machine, an ignored file, or the credentials
+/// in `.git`.
+fn read_path(root: &Path, name: &Path, location: PathBuf, ignored: &mut Option<IgnoredFiles>) -> io::Result<Found> {
     let mut is_ignored = |path: &Path| ignored.as_mut().map_or(Ok(false), |ignored| ignored.contains(path));
     // An ignored link may dangle, as the lock files of Emacs do, so ask before following it.
-    if let Some((parent, last)) = name.parent().zip(name.file_name())
-        && is_ignored(&root.join(parent).canonicalize()?.join(last))?
-    {
+    if is_ignored(&location)? {
         return Ok(Found::Ignored);
     }
-    let path = root.join(name).canonicalize()?;
-    if !path.strip_prefix(root).is_ok_and(|inside| inside.iter().all(|part| part != ".git")) {
-        return Err(io::Error::other("this symbolic link leads out of the directory, or into .git"));
+    let (mut metadata, mut path) = (location.symlink_metadata()?, location);
+    if metadata.is_symlink() {
+        path = path.canonicalize()?;
+        if !path.strip_prefix(root).is_ok_and(|inside| inside.iter().all(|part| part != ".git")) {
+            return Err(io::Error::other("this symbolic link leads out of the directory, or into .git"));
+        }
+        if is_ignored(&path)? {
+            return Ok(Found::Ignored);
+        }
+        metadata = path.metadata()?;
     }
-    if is_ignored(&path)? {
-        return Ok(Found::Ignored);
-    }
-    let metadata = path.metadata()?;
     if metadata.is_dir() {
         if name.ancestors().skip(1).any(|above| root.join(above).canonicalize().is_ok_and(|above| above == path)) {
             return Err(io::Error::other("this symbolic link forms a loop"));
@@ -189,9 +194,14 @@ fn read_path(root: &Path, name: &Path, ignored: &mut Option<IgnoredFiles>) -> io
         // The hidden directories of a Kubernetes volume repeat its files, under names that `render` refuses.
         let is_volume = path.join("..data").is_symlink();
         let is_internal = |last: &OsStr| last == ".git" || is_volume && last.as_bytes().starts_with(b"..");
-        let children = fs::read_dir(path)?.map(|child| Ok(name.join(child?.file_name())));
-        let children: Vec<_> = children.collect::<io::Result<_>>()?;
-        Ok(Found::Directory(children.into_iter().filter(|child| !child.file_name().is_some_and(is_internal)).collect()))
+        let mut children = Vec::new();
+        for child in fs::read_dir(&path)? {
+            let last = child?.file_name();
+            if !is_internal(&last) {
+                children.push((name.join(&last), path.join(&last)));
+            }
+        }
+        Ok(Found::Directory(children))
     } else if !metadata.is_file() {
         Err(io::Error::other("this is not a regular file"))
     } else if metadata.len() > MAX_FILE_BYTES {
