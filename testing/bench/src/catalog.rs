@@ -24,6 +24,11 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         measure: |options| block_on(versus::small::measure(options)),
     },
     Benchmark {
+        name: "versus/zookeeper",
+        about: "Small writes and local reads, compared with ZooKeeper (needs Java)",
+        measure: |options| block_on(versus::small::measure_beside_zookeeper(options)),
+    },
+    Benchmark {
         name: "versus/kubernetes",
         about: "Updates and watches over one gRPC connection, compared with etcd",
         measure: |options| block_on(versus::kubernetes::measure(options)),

@@ -53,6 +53,10 @@ pub(crate) struct Options {
     #[arg(long, env = "ETCD", value_name = "FILE", help_heading = "versus")]
     pub(crate) etcd: Option<PathBuf>,
 
+    /// The class path of ZooKeeper's server, for `java`
+    #[arg(long, env = "ZOOKEEPER", default_value = "/usr/share/java/zookeeper.jar", help_heading = "versus")]
+    pub(crate) zookeeper: String,
+
     /// A Python that has the packages muster-client and aetcd
     #[arg(long, env = "PYTHON", value_name = "FILE", default_value = "python3", help_heading = "breadth")]
     pub(crate) python: PathBuf,
@@ -89,6 +93,8 @@ pub(crate) enum System {
     Old,
     /// etcd over gRPC
     Etcd,
+    /// ZooKeeper over its own protocol
+    Zookeeper,
 }
 
 impl Options {

@@ -30,7 +30,7 @@ pub(super) async fn get_absent(t: &Trial) -> Times {
 pub(super) async fn list_ten(t: &Trial) -> Times {
     fill(t, 0..t.size, 0).await;
     let directory = |n| prefix(&t.data.directory(t.data.choose(n, t.size / 10)));
-    t.measure(async |n| assert_eq!(range(&t.grpc, directory(n)).await.kvs.len(), 10)).await
+    t.measure_settled(async |n| assert_eq!(range(&t.grpc, directory(n)).await.kvs.len(), 10)).await
 }
 
 pub(super) async fn count(t: &Trial) -> Times {
@@ -106,7 +106,7 @@ async fn read_old(t: &Trial, request: RangeRequest, change: impl AsyncFnOnce()) 
     fill(t, 0..t.size, 0).await;
     let revisions = join_all((0..OLD_REVISIONS).map(|_| put(&t.grpc, "other", "", 0))).await;
     change().await;
-    t.measure(async |n| {
+    t.measure_settled(async |n| {
         let revision = revisions[n as usize % revisions.len()];
         let response = range(&t.grpc, RangeRequest { revision, ..request.clone() }).await;
         let old = response.kvs.iter().filter(|kv| kv.version == 1).count() as u64;
@@ -138,10 +138,11 @@ pub(super) async fn lease(t: &Trial) -> Times {
     .await
 }
 
-pub(super) async fn renew(t: &Trial) -> Times {
+/// Muster writes the renewals of a long lease to its log, and keeps those of a short one in memory.
+pub(super) async fn renew(t: &Trial, ttl: i64) -> Times {
     let mut streams = Vec::new();
     for n in 0..t.size {
-        let id = grant(t).await;
+        let id = grant_with_ttl(t, ttl).await;
         put(&t.grpc, t.data.key(n), "", id).await;
         let follower = t.servers.connect(&t.members[1], &t.credentials).await.expect("a connection");
         streams.push((id, Mutex::new(follower.start_bidi_stream(Method::LeaseKeepAlive).await.unwrap())));
@@ -149,7 +150,7 @@ pub(super) async fn renew(t: &Trial) -> Times {
     let renew = async |(id, stream): &(i64, Mutex<Stream>)| {
         let mut stream = stream.lock().await;
         stream.send(&Lease { id: *id });
-        assert_eq!(stream.next::<LeaseResponse>().await.unwrap().unwrap().ttl, TTL);
+        assert_eq!(stream.next::<LeaseResponse>().await.unwrap().unwrap().ttl, ttl);
     };
     t.measure(async |_| drop(join_all(streams.iter().map(renew)).await)).await
 }
@@ -250,7 +251,11 @@ pub(super) async fn current_revision(t: &Trial) -> i64 {
 }
 
 pub(super) async fn grant(t: &Trial) -> i64 {
-    t.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl: TTL, id: 0 }).await.id
+    grant_with_ttl(t, TTL).await
+}
+
+async fn grant_with_ttl(t: &Trial, ttl: i64) -> i64 {
+    t.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl, id: 0 }).await.id
 }
 
 /// Takes a lock with a new lease, and returns that lease.

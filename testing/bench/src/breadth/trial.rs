@@ -24,6 +24,8 @@ pub(super) const USER: &str = "app";
 /// etcd commits its database every 100 ms, so a shorter window could miss that work.
 const IDLE_WINDOW: Duration = Duration::from_millis(110);
 const MAX_IDLE_WINDOWS: usize = 200;
+/// Muster counts new keys and merges the tables that slow its reads in the background, and looks for such work every 2 s.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// The CPU time of one operation in each round, in milliseconds.
 pub(super) type Times = Vec<f64>;
@@ -161,6 +163,16 @@ impl Trial {
         // A client process that ended during the other store's turn would be counted there.
         barrier.wait().await;
         times
+    }
+
+    /// Like [`Self::measure`], for reads that follow a bulk load. Both stores first serve them for [`SETTLE_TIME`].
+    pub(super) async fn measure_settled(&self, read: impl AsyncFn(u64)) -> Times {
+        self.turns.barrier.wait().await;
+        let began = Instant::now();
+        for number in (0..).take_while(|_| began.elapsed() < SETTLE_TIME) {
+            read(number).await;
+        }
+        self.measure(read).await
     }
 
     /// Leaves a step of an operation out of its time. The row must have one client.

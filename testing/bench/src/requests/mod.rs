@@ -1,8 +1,9 @@
-//! The workers that write and read single keys, through each of the three APIs.
+//! The workers that write and read single keys, through Muster's three APIs and ZooKeeper's.
 //!
 //! Every write has a new random value, so nothing compresses. A read counts only if it returns a whole value.
 
 mod grpc;
+mod zookeeper;
 
 use std::io;
 use std::net::SocketAddr;
@@ -38,11 +39,14 @@ pub(crate) enum Api {
     Ring,
     /// etcd's API.
     Grpc,
+    Zookeeper,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operation {
     Write,
+    /// The first write of a key, which only ZooKeeper distinguishes from later ones.
+    Create,
     /// A write with a retry session, as the client library sends it. Only `/kv` has sessions.
     SessionWrite,
     /// A write of a key below `leased/` that expires at this time. Only `/kv` supports it.
@@ -150,7 +154,8 @@ impl Worker for KeyWorker {
     async fn send(&mut self, key: u64) -> Outcome {
         let key = key_name(key * SHUFFLE % self.target.keys);
         let is_write = match self.operation {
-            Operation::Write | Operation::SessionWrite | Operation::LeasedWrite(_) | Operation::Increment => true,
+            Operation::Write | Operation::Create | Operation::SessionWrite => true,
+            Operation::LeasedWrite(_) | Operation::Increment => true,
             Operation::LocalRead | Operation::LinearizableRead => false,
             Operation::Mixed => rand::random(),
         };
@@ -180,6 +185,14 @@ impl KeyWorker {
                 grpc::encode(Method::Put, &encode_frame(&put), self.sent, &mut self.request);
                 return None;
             }
+            (Api::Zookeeper, operation) => {
+                let request = match operation {
+                    Operation::Create => zookeeper::Request::Create(&value),
+                    _ => zookeeper::Request::Set(&value),
+                };
+                zookeeper::encode(request, &key, self.sent == 0, &mut self.request);
+                return None;
+            }
             (Api::Ring, _) => format!("/d/{key}"),
             (Api::Http, Operation::SessionWrite) => {
                 let id = ticket.insert(self.session.begin()).id();
@@ -206,6 +219,10 @@ impl KeyWorker {
                 let range = RangeRequest { key: key.into(), serializable: is_local, ..Default::default() };
                 return grpc::encode(Method::Range, &encode_frame(&range), self.sent, &mut self.request);
             }
+            Api::Zookeeper => {
+                assert!(is_local, "ZooKeeper has no linearizable reads");
+                return zookeeper::encode(zookeeper::Request::Get, &key, self.sent == 0, &mut self.request);
+            }
             Api::Ring if is_local => format!("/d/{key}?consistency=one"),
             Api::Ring => format!("/d/{key}"),
             Api::Http if is_local => format!("/kv/{key}?consistency=local"),
@@ -221,7 +238,11 @@ impl KeyWorker {
             None => {
                 let stream = TcpStream::connect(self.server).await?;
                 stream.set_nodelay(true)?;
-                let parse: Parser = if self.target.api == Api::Grpc { grpc::parse } else { http::parse_response };
+                let parse: Parser = match self.target.api {
+                    Api::Http | Api::Ring => http::parse_response,
+                    Api::Grpc => grpc::parse,
+                    Api::Zookeeper => zookeeper::parse,
+                };
                 self.connection.insert(Connection::new(stream, parse))
             }
         };

@@ -15,7 +15,7 @@ use muster_etcd_wire::messages::{RangeRequest, RangeResponse};
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use super::store::Servers;
+use super::store::{ONLY_REQUESTS, Servers};
 use super::{Comparison, Row, Sample, Store, Unit};
 use crate::machine;
 use crate::options::{Options, System};
@@ -72,6 +72,7 @@ async fn measure_store(store: &Store, round: u64) -> [Sample; ROWS.len()] {
     let (backup, restore) = match store.servers {
         Servers::Muster(_) => (format!("muster -e {endpoint} backup"), "muster restore --clone"),
         Servers::Etcd(_) => (format!("etcdctl --endpoints {endpoint} snapshot save"), "etcdutl snapshot restore"),
+        Servers::Zookeeper(_) => unreachable!("{ONLY_REQUESTS}"),
     };
     let backup = time(|| run(command(store, &backup).arg(&file)));
     let floor = time(|| copy_with_fsync(&file, &copy).unwrap());
@@ -85,6 +86,7 @@ async fn measure_store(store: &Store, round: u64) -> [Sample; ROWS.len()] {
     let join = match &store.servers {
         Servers::Muster(cluster) => time_muster_join(store, cluster.nodes[0].peer(), &name, &data_dir).await,
         Servers::Etcd(_) => time_etcd_join(store, endpoint, &name, &data_dir).await,
+        Servers::Zookeeper(_) => unreachable!("{ONLY_REQUESTS}"),
     };
     [Sample::time(backup), Sample::time(floor), Sample::time(restore), join]
 }

@@ -19,6 +19,7 @@ pub(crate) mod small;
 mod stopwatch;
 mod store;
 pub(crate) mod writes;
+mod zookeeper;
 
 pub(crate) use copies::free_addresses;
 use results::Row;

@@ -3,11 +3,12 @@
 use muster_load::Load;
 use tokio::time::{Instant, sleep};
 
+use super::store::Servers;
 use super::{Comparison, Sample, Store, Unit};
 use crate::machine;
 use crate::options::{Options, System};
 use crate::report::{Section, count};
-use crate::requests::{Operation, measure_load};
+use crate::requests::{CLIENTS, Operation, measure_load};
 
 const NODES: usize = 3;
 
@@ -59,6 +60,40 @@ pub(crate) async fn measure(options: &Options) -> Section {
          over all nodes, and a single client uses the leader. The client library adds a retry session over HTTP; in \
          the other columns, its writes are plain writes. Rounds: {rounds} of {duration:?}.",
         count(keys)
+    ));
+    comparison.results.report(&mut section);
+    section
+}
+
+/// Compares the loads that ZooKeeper has too. It has no linearizable reads.
+pub(crate) async fn measure_beside_zookeeper(options: &Options) -> Section {
+    let (keys, value_size) = (options.keys(10_000), options.value_size(256));
+    let (rounds, duration, warm_up) = (options.rounds(5), options.duration(1), 20 * options.duration(1));
+    let mut comparison = Comparison::start(options, &[System::Http, System::Etcd, System::Zookeeper], NODES).await;
+    let rate = async |store: &Store, operation, clients, duration| {
+        let workers = store.target(keys, value_size).await.workers(operation, clients);
+        Sample::rate(measure_load(Load::start(workers, keys), duration, &store.pids()).await)
+    };
+    for store in &comparison.stores {
+        store.target(keys, value_size).await.each_once(Operation::Create).await;
+        // The JVM needs many seconds of load to compile ZooKeeper.
+        if matches!(store.servers, Servers::Zookeeper(_)) {
+            rate(store, Operation::Write, CLIENTS, warm_up).await;
+            rate(store, Operation::LocalRead, CLIENTS, warm_up / 4).await;
+        }
+    }
+    for (title, operation, clients) in LOADS {
+        if matches!(operation, Operation::Write | Operation::LocalRead) {
+            let rate = async |store: &Store| rate(store, operation, clients, duration).await;
+            comparison.measure(title, Unit::PerSecond, rounds, rate).await;
+        }
+    }
+    comparison.add_memory();
+
+    let mut section = Section::new("Small requests beside ZooKeeper");
+    section.note(format!(
+        "The keys and the clients are those of \"Small requests\". ZooKeeper first gets {warm_up:?} of writes, and \
+         then some reads, to warm up. Rounds: {rounds} of {duration:?}."
     ));
     comparison.results.report(&mut section);
     section

@@ -1,4 +1,4 @@
-//! A running cluster of Muster or of etcd.
+//! A running cluster of Muster, etcd or ZooKeeper.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use muster_etcd_wire::{Client, Method};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
+use super::zookeeper::Ensemble;
 use super::{Stopwatch, slow_fsync};
 use crate::machine;
 use crate::options::{Options, System};
@@ -19,6 +20,7 @@ use crate::requests::{Api, Target};
 
 /// With its default quota, etcd refuses writes after 2 GB.
 pub(crate) const ETCD_QUOTA: &str = "--quota-backend-bytes=68719476736";
+pub(super) const ONLY_REQUESTS: &str = "ZooKeeper is measured only with small requests";
 const IDLE_WINDOW: Duration = Duration::from_millis(500);
 const MAX_IDLE_WINDOWS: usize = 40;
 const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
@@ -26,7 +28,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) struct Store {
     /// The heading of its column, with the version.
     pub(super) name: String,
-    /// The path of `muster-node` or `etcd`.
+    /// The path of `muster-node`, `etcd` or `java`.
     pub(super) program: PathBuf,
     api: Api,
     pub(super) servers: Servers,
@@ -58,6 +60,7 @@ impl Topology {
 pub(super) enum Servers {
     Muster(Box<Cluster>),
     Etcd(Etcd),
+    Zookeeper(Ensemble),
 }
 
 impl Store {
@@ -70,6 +73,17 @@ impl Store {
                 let store = Self::start_muster(first, topology, program).await;
                 // Two builds may report the same version.
                 Self { name: format!("{} (old)", store.name), ..store }
+            }
+            System::Zookeeper => {
+                let ensemble = Ensemble::spawn(&options.zookeeper, topology.nodes);
+                Self {
+                    name: format!("ZooKeeper {}", ensemble.version().await),
+                    program: "java".into(),
+                    api: Api::Zookeeper,
+                    servers: Servers::Zookeeper(ensemble),
+                    _taps: Vec::new(),
+                    _scripts: TempDir::new().expect("a temporary directory"),
+                }
             }
             System::Etcd => {
                 let program = options.etcd.clone().unwrap_or_else(|| etcd::program("etcd"));
@@ -93,7 +107,7 @@ impl Store {
         let (api, label) = match system {
             System::Http => (Api::Http, "HTTP"),
             System::Ring => (Api::Ring, "ring"),
-            System::Grpc | System::Old | System::Etcd => (Api::Grpc, "gRPC"),
+            System::Grpc | System::Old | System::Etcd | System::Zookeeper => (Api::Grpc, "gRPC"),
         };
         // Any node that joins later stays a learner.
         let voters = topology.nodes.to_string();
@@ -119,6 +133,7 @@ impl Store {
         match &self.servers {
             Servers::Muster(cluster) => cluster.nodes.iter().map(|node| node.process.pid()).collect(),
             Servers::Etcd(etcd) => etcd.pids(),
+            Servers::Zookeeper(ensemble) => ensemble.members.iter().map(|(_, process)| process.pid()).collect(),
         }
     }
 
@@ -128,6 +143,7 @@ impl Store {
         match &self.servers {
             Servers::Muster(cluster) => &cluster.nodes.iter().find(|node| node.endpoint() == url).unwrap().process,
             Servers::Etcd(etcd) => &etcd.members[etcd.endpoints().iter().position(|other| *other == url).unwrap()],
+            Servers::Zookeeper(_) => unreachable!("{ONLY_REQUESTS}"),
         }
     }
 
@@ -142,6 +158,7 @@ impl Store {
                 let index = etcd.endpoints().iter().position(|other| *other == url).unwrap();
                 &mut etcd.members[index]
             }
+            Servers::Zookeeper(_) => unreachable!("{ONLY_REQUESTS}"),
         };
         process.kill();
         process.spawn();
@@ -161,6 +178,7 @@ impl Store {
         match &self.servers {
             Servers::Muster(cluster) => machine::directory_mib(cluster.nodes[0].dir()),
             Servers::Etcd(etcd) => machine::directory_mib(&etcd.data_dir()),
+            Servers::Zookeeper(_) => unreachable!("{ONLY_REQUESTS}"),
         }
     }
 
@@ -195,6 +213,7 @@ impl Store {
                 addresses
             }
             Servers::Etcd(etcd) => etcd.targets().await,
+            Servers::Zookeeper(ensemble) => ensemble.addresses().await,
         }
     }
 }
