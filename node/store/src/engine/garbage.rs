@@ -157,7 +157,11 @@ impl Engine {
         let has_history_moved = schedule.history_start != Some(self.event_log().deleted_before_revision());
         let suspected_bytes = garbage.rows + if has_history_moved { garbage.deletions } else { 0 };
         let is_worthwhile = |bytes| frees_enough_space(bytes, table_bytes, thresholds.min_garbage_bytes, disk);
-        let has_many_runs = seeks_outweigh_merge(&self.shared.status.lock().view.tables);
+        let now = Instant::now();
+        let is_pause_over = schedule.pause_until.is_none_or(|until| now >= until);
+        // Merging the runs frees nothing, so it must not take the last space of a disk, or follow the last merge at once.
+        let has_many_runs =
+            is_pause_over && !disk.is_full() && seeks_outweigh_merge(&self.shared.status.lock().view.tables);
         let slows_scans = has_many_runs || (is_idle && has_many_tombstones(&self.estimate_levels()));
         let needs_merge = slows_scans || is_worthwhile(suspected_bytes.min(table_bytes));
         if !needs_merge && garbage.unflushed_values < thresholds.min_garbage_bytes {
@@ -167,9 +171,7 @@ impl Engine {
 
         // While writes continue, wait for regular merges and for the end of the pause. Otherwise pause only between
         // attempts that free nothing.
-        let now = Instant::now();
         let has_waited = now - *schedule.due_since.get_or_insert(now) >= thresholds.garbage_delay;
-        let is_pause_over = schedule.pause_until.is_none_or(|until| now >= until);
         let is_promising =
             schedule.futile_at_bytes.is_none_or(|then| garbage.rows >= then + thresholds.min_garbage_bytes);
         let is_due = if is_urgent { is_pause_over || is_promising } else { is_pause_over && has_waited };
@@ -180,6 +182,8 @@ impl Engine {
         if !needs_merge {
             return self.flush().map(drop);
         }
+        // If the merge fails, only further scans justify another attempt.
+        self.shared.status.lock().view.tables.extra_seeks.store(0, Relaxed);
         self.measure_and_merge(&mut schedule, disk, |found| slows_scans || is_worthwhile(found.garbage_bytes))
     }
 
@@ -286,10 +290,11 @@ fn frees_enough_space(garbage_bytes: u64, table_bytes: u64, min_bytes: u64, disk
     garbage_bytes >= min_bytes && (disk.is_full() || garbage_bytes >= table_bytes / 4)
 }
 
-/// Returns whether scans have spent as much time on the runs of level 0 as a merge of all tables would take. Each flush
+/// Returns whether scans have spent as much time on the runs of level 0 as merging a small tree would take. Each flush
 /// restarts the count, so this adds no merges under heavy writes.
 fn seeks_outweigh_merge(tables: &Tables) -> bool {
     tables.extra_seeks.load(Relaxed) >= MIN_EXTRA_SEEKS.max(tables.bytes / MERGED_BYTES_PER_SEEK)
+        && tables.bytes <= MAX_SMALL_TREE_BYTES
 }
 
 /// See [`MIN_TOMBSTONES`].

@@ -45,7 +45,7 @@ pub(super) struct Tables {
     pub(super) rows: u64,
     /// The number of runs in level 0.
     pub(super) runs: usize,
-    /// How many seeks the scans of these tables would have saved if level 0 had been merged.
+    /// About how many seeks the scans of these tables would have saved if level 0 had been merged.
     pub(super) extra_seeks: AtomicU64,
     // Looks up a row in the tables. `get` and `overlapping_runs` are closures because `lsm-tree` does not export the
     // type that they capture.

@@ -125,12 +125,16 @@ fn runs_are_merged_once_scans_have_paid_for_it() {
         state.persist().unwrap();
     }
     let before = page(&state, &everything());
-    let runs_after_scans = |scans| {
+    let runs_after_scans = |scans, disk| {
         (0..scans).for_each(|_| assert_eq!(page(&state, &everything()), before));
-        (0..2).for_each(|_| state.reclaim_space(roomy_disk()).unwrap());
+        (0..2).for_each(|_| state.reclaim_space(disk).unwrap());
         lsm_tree::AbstractTree::l0_run_count(state.current_generation().engine().unwrap().tree())
     };
-    assert_eq!([10, 1_024, 1].map(runs_after_scans), [3, 0, 0]);
+    assert_eq!(runs_after_scans(10, roomy_disk()), 3);
+    assert_eq!(runs_after_scans(1_024, DiskState { space: DiskSpace::Low, ..roomy_disk() }), 3);
+    assert_eq!(runs_after_scans(0, DiskState { free_bytes: 0, ..roomy_disk() }), 3, "the merge does not fit");
+    assert_eq!(runs_after_scans(0, roomy_disk()), 3, "that attempt has used up the seeks");
+    assert_eq!(runs_after_scans(1_024, roomy_disk()), 0);
 }
 
 #[test]
