@@ -76,12 +76,16 @@ async fn an_export_keeps_a_key_whose_ttl_is_replaced_meanwhile() {
     for number in 0..5 {
         client.put(format!("k/{number}"), vec![b'x'; 1 << 20]).await.unwrap();
     }
-    client.put("k/session", "old").ttl(HOUR).await.unwrap();
+    let revision = client.put("k/session", "old").ttl(HOUR).await.unwrap().revision;
     let script = r#""$@" export k/ | { read -r; "$@" put k/session new --ttl 2h >&2; grep session; }"#;
     let program = binaries::program("muster").display().to_string();
     let line = system("bash", &["-c", script, "bash", &program, "-e", &cluster.endpoint(0)]).await.exits(0).json();
     let left_ms = line["expires_ms"].as_u64().unwrap().saturating_sub(cluster.status(0).await.time_ms);
     assert_eq!((line["text"].as_str(), hours(Some(Duration::from_millis(left_ms)))), (Some("old"), Some(2)));
+
+    let args = ["-e", &cluster.endpoint(0), "export", "k/session", "--revision", &revision.to_string()];
+    let warnings = system(&program, &args).await.exits(0).err;
+    assert!(warnings.contains("`import` will skip 1 key whose lease or TTL has ended"), "{warnings}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

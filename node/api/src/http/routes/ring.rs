@@ -201,7 +201,7 @@ pub(super) async fn list_ring_keys(app: &AppState, request: &HttpRequest) -> Res
     if !missing.is_empty() && !allows_partial {
         let message = format!(
             "too few owners of {} of the ring's slots responded, so the listing could omit keys or include deleted \
-             ones; to accept that, add `partial=true`",
+             ones; an HTTP client can accept that with `partial=true`",
             missing.len()
         );
         return Err(ApiError::new(ErrorCode::TooFewCopies, message));

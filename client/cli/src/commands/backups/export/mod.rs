@@ -11,7 +11,7 @@ use clock::ClusterClock;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use lines::{ExportedValue, KeyLine, LineWriter};
 use muster_client::api::Key;
-use muster_client::api::kv::{MAX_PAGE, Value};
+use muster_client::api::kv::Value;
 use muster_client::api::lease::lock_of;
 use muster_client::api::users::KeyspaceKind;
 use muster_client::{Client, Consistency, Entry, Error, RingEntry};
@@ -75,9 +75,9 @@ impl Export {
 
     /// Writes the matching keys of `/kv` to `file`. Returns the number of lock keys that were skipped.
     async fn export_kv_keys(&self, client: &Client, file: &mut Output) -> Result<usize, Failure> {
-        let mut skipped = 0;
+        let (mut skipped, mut ended) = (0, 0);
         let clock = ClusterClock::fetch(client).await?;
-        let mut list = client.list(&self.prefix).consistency(Consistency::Linearizable).page_size(MAX_PAGE).with_ttl();
+        let mut list = client.list(&self.prefix).consistency(Consistency::Linearizable).with_ttl();
         let revision = self.as_of.resolve_revision(client).await?;
         if let Some(revision) = revision {
             list = list.revision(revision);
@@ -98,12 +98,21 @@ impl Export {
             }
             if revision.is_none() {
                 replace_ended_ttls(client, &mut page).await?;
+            } else {
+                ended += page.iter().filter(|entry| entry.ttl == Some(Duration::ZERO)).count();
             }
             for Entry { key, value, content_type, ttl, .. } in page {
                 let latest =
                     ExportedValue { value: Some(Value(value)), content_type, expires_ms: expiry_ms(now_ms, ttl) };
                 file.write_key(&KeyLine { key, latest, siblings: Vec::new() })?;
             }
+        }
+        if ended > 0 {
+            progress.erase_line();
+            let keys = output::format_count(ended, "key", "keys");
+            output::print_to_stderr(&format!(
+                "warning: `import` will skip {keys} whose lease or TTL has ended, or was replaced, since that revision"
+            ));
         }
         Ok(skipped)
     }
