@@ -328,6 +328,9 @@ mod tests {
             let opened = ImportFile::open(file.path(), ReadOptions::default()).unwrap();
             let ValidatedImport { largest, rest, .. } =
                 opened.validate(ClusterClock::starting_at(0), max_kept_bytes).unwrap();
+            if max_kept_bytes == MAX_KEPT_BYTES {
+                file.as_file().set_len(0).unwrap();
+            }
             let writes = Vec::from_iter(largest.into_iter().chain(rest.map(Result::unwrap)).map(spell));
             assert_eq!(writes, ["a=largest", "b=1", "c=2", "a=new"]);
         }
