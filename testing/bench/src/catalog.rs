@@ -24,11 +24,6 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         measure: |options| block_on(versus::small::measure(options)),
     },
     Benchmark {
-        name: "versus/zookeeper",
-        about: "Small writes and local reads, compared with ZooKeeper (needs Java)",
-        measure: |options| block_on(versus::small::measure_beside_zookeeper(options)),
-    },
-    Benchmark {
         name: "versus/kubernetes",
         about: "Updates and watches over one gRPC connection, compared with etcd",
         measure: |options| block_on(versus::kubernetes::measure(options)),
@@ -104,9 +99,19 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         measure: |options| block_on(versus::writes::measure_increments(options)),
     },
     Benchmark {
+        name: "versus/kept",
+        about: "The CPU time of a put whose versions are kept, compared with a plain put",
+        measure: |options| block_on(versus::writes::measure_kept_versions(options)),
+    },
+    Benchmark {
         name: "versus/fsync",
         about: "Writes with an fsync of 3 ms, compared with etcd (needs strace)",
         measure: |options| block_on(versus::writes::measure_slow_fsync(options)),
+    },
+    Benchmark {
+        name: "versus/zookeeper",
+        about: "Small writes and local reads, compared with ZooKeeper (needs Java)",
+        measure: |options| block_on(versus::small::measure_beside_zookeeper(options)),
     },
     Benchmark {
         name: "aging/churn",

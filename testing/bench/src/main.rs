@@ -114,6 +114,7 @@ fn run(benchmarks: &[&Benchmark], options: &Options, default_directory: &Path) -
 
     let directory = options.out.as_deref().unwrap_or(default_directory);
     let machine = machine::describe();
+    let mut has_failed = false;
     for benchmark in benchmarks {
         let began = Instant::now();
         let mut section = (benchmark.measure)(options);
@@ -128,9 +129,10 @@ fn run(benchmarks: &[&Benchmark], options: &Options, default_directory: &Path) -
         }
         println!("{}", section.text());
         section.write(benchmark.name, directory)?;
+        has_failed |= section.has_failed;
     }
     eprintln!("written to {}", directory.join(report::FILE).display());
-    Ok(())
+    if has_failed { Err("a part of a benchmark has failed; see the results".into()) } else { Ok(()) }
 }
 
 /// Builds the servers as `docker/Dockerfile` does. The harness finds them by `MUSTER_BIN_DIR`, which a running process

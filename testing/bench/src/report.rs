@@ -17,11 +17,13 @@ pub(crate) const FILE: &str = "README.md";
 pub(crate) struct Section {
     text: String,
     charts: Vec<Chart>,
+    /// Whether a part of the benchmark has failed, and has no figure.
+    pub(crate) has_failed: bool,
 }
 
 impl Section {
     pub(crate) fn new(title: &str) -> Self {
-        Self { text: format!("## {title}\n\n"), charts: Vec::new() }
+        Self { text: format!("## {title}\n\n"), ..Self::default() }
     }
 
     /// A paragraph.

@@ -191,7 +191,8 @@ async fn start_restored_node(t: &Trial, member: &Member) {
     t.servers.kill_newest();
 }
 
-/// The time of the new node counts until it serves the newest key, and so does the leader's.
+/// The time of the new node counts until it serves the newest key, and so does the leader's. The keys take so few log
+/// entries that etcd sends its log. `versus/small-copies` makes it send a snapshot.
 pub(super) async fn join(t: &Trial) -> Times {
     fill(t, 0..t.size, 0).await;
     t.measure(async |n| {
@@ -205,7 +206,9 @@ pub(super) async fn join(t: &Trial) -> Times {
         let newest = format!("newest{n}/");
         put(&t.grpc, newest.clone(), "", 0).await;
         t.servers.spawn(&member, &t.members);
-        t.servers.wait_until_serving(&member, Some(&newest)).await;
+        let client = t.servers.wait_until_serving(&member, Some(&newest)).await;
+        let last = RangeRequest { serializable: true, ..key_range(t.data.key(t.size - 1)) };
+        assert_eq!(range(&client, last).await.kvs.len(), 1);
         t.servers.kill_newest();
         fs::remove_dir_all(t.servers.path(&member.name)).unwrap();
         // etcd allows only one learner at a time.

@@ -24,7 +24,7 @@ const OLD_REVISIONS: i64 = 200;
 
 pub(super) async fn get_absent(t: &Trial) -> Times {
     fill(t, 0..t.size, 0).await;
-    t.measure(async |n| assert!(range(&t.grpc, key_range(t.data.key(t.size + n))).await.kvs.is_empty())).await
+    t.measure_settled(async |n| assert!(range(&t.grpc, key_range(t.data.key(t.size + n))).await.kvs.is_empty())).await
 }
 
 pub(super) async fn list_ten(t: &Trial) -> Times {
@@ -36,7 +36,7 @@ pub(super) async fn list_ten(t: &Trial) -> Times {
 pub(super) async fn count(t: &Trial) -> Times {
     fill(t, 0..t.size, 0).await;
     let request = RangeRequest { count_only: true, ..prefix(PREFIX) };
-    t.measure(async |_| assert_eq!(range(&t.grpc, request.clone()).await.count as u64, t.size)).await
+    t.measure_settled(async |_| assert_eq!(range(&t.grpc, request.clone()).await.count as u64, t.size)).await
 }
 
 pub(super) async fn replace(t: &Trial) -> Times {

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A row is one function, which runs once for each store. It prepares its data, and passes one operation to
-//! [`Trial::measure`]. The operation asserts its result, so a store that skips the work fails the row.
+//! [`Trial::measure`]. The operation asserts that it has succeeded, and that a read has returned all its keys.
 
 mod basics;
 mod commands;
@@ -141,6 +141,7 @@ fn report(mut rows: Vec<MeasuredRow>, section: &mut Section) {
     for row in &rows {
         for (column, case) in columns.iter().zip(&row.cases) {
             if let Some(Case(Err(why))) = case {
+                section.has_failed = true;
                 section.note(format!("**Failed**: {}, {column}: {why}", row.title));
             }
         }
@@ -196,6 +197,7 @@ mod tests {
         ];
         let mut section = Section::default();
         report(rows, &mut section);
+        assert!(section.has_failed);
         let expected = [
             "| broken | 1; 9 | - | 9.00 (2.0 ms) | **failed** |  |  |",
             "| mixed | 1; 9 | 0.50 | 9.00 (2.0 ms) | 9.00 (2.0 ms) | **0.50** (2.0 ms) | 9.00 (2.0 ms) |",

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -25,6 +26,7 @@ use crate::versus::{ETCD_QUOTA, free_addresses};
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// A server may accept connections long before it responds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const HTTP_PORT_FLAG: &str = "--listen-client-http-urls";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Store {
@@ -129,16 +131,20 @@ impl Servers {
         let issued =
             secret.current().signing_ca().issue_server_certificate(&[client.ip().to_string()], SystemTime::now());
         let dir = self.write_certificate(&format!("{name}-tls"), &issued.unwrap());
-        vec![
+        let mut flags = vec![
             format!("--cert-file={dir}/cert.pem"),
             format!("--key-file={dir}/key.pem"),
             format!("--trusted-ca-file={dir}/ca.pem"),
             "--client-cert-auth".to_owned(),
             "--peer-auto-tls".to_owned(),
-            // On a TLS port that also serves HTTP, etcd's gRPC is slower.
-            format!("--listen-client-http-urls=https://{}:0", client.ip()),
             "--enable-grpc-gateway=false".to_owned(),
-        ]
+        ];
+        // On a TLS port that also serves HTTP, etcd's gRPC is slower. Older releases cannot separate the two.
+        let help = Command::new(&self.program).arg("--help").output().unwrap();
+        if String::from_utf8_lossy(&[help.stdout, help.stderr].concat()).contains(HTTP_PORT_FLAG) {
+            flags.push(format!("{HTTP_PORT_FLAG}=https://{}:0", client.ip()));
+        }
+        flags
     }
 
     /// Kills the node that was started last.

@@ -155,7 +155,7 @@ impl Trial {
             self.untimed.take();
             repeat(done..done + operations.get()).await;
             done += operations.get();
-            // Work that a store defers counts too.
+            // Work that a store defers for a moment counts too.
             self.wait_until_idle().await;
             let used = self.cpu_time() - before - self.untimed.get();
             times.push(used.as_secs_f64() * 1e3 / operations.get() as f64);

@@ -88,7 +88,6 @@ pub(crate) async fn measure_beside_zookeeper(options: &Options) -> Section {
             comparison.measure(title, Unit::PerSecond, rounds, rate).await;
         }
     }
-    comparison.add_memory();
 
     let mut section = Section::new("Small requests beside ZooKeeper");
     section.note(format!(
