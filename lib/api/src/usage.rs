@@ -45,7 +45,7 @@ pub struct DataSize {
     pub keys: u64,
     /// The total size of the keys and their values in bytes, not counting replicas or the history.
     pub bytes: u64,
-    /// With `history=true`, the size of the kept versions, apart from the current values; absent if it is 0.
+    /// With `history=true`, the space that kept versions take; absent if it is 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub kept_bytes: u64,
     /// With `history=true`, the size of the changes in the responding node's history; absent if it is 0. A large value

@@ -21,7 +21,8 @@ pub struct Event {
     /// those of a revoked lease.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub expired: bool,
-    /// The key as it was before the change. It is included only if the request has `previous=true` and the key existed.
+    /// The key as it was before the change. It is included if the request has `previous=true`, the key existed, and
+    /// no compaction has hidden that state. Only a `version` of 1 tells that the key was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub previous: Option<Item>,

@@ -168,7 +168,8 @@ pub(crate) struct PartialEntry {
     pub(crate) index: u64,
     /// The number of completed writes. The remaining fields describe the write in progress.
     pub(crate) writes: u64,
-    /// The number of keys that the current delete has removed so far.
+    /// The number of keys that the current delete has removed so far. It is 1 while a rule for kept versions changes, so
+    /// that no backup is taken meanwhile.
     pub(crate) deleted: u64,
     /// The branches that a transaction's conditions have selected. Empty until the conditions are evaluated.
     pub(crate) path: Vec<bool>,

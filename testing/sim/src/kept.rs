@@ -60,7 +60,7 @@ pub(crate) fn check_against_record(cluster: &mut Cluster) -> Result<(), String> 
     compact(cluster, 0)?;
     for (node, (key, puts)) in (0..cluster.count()).cycle().zip(puts) {
         let kept = read_versions(cluster, node, &key)?;
-        let oldest = kept.last().filter(|_| kept.len() >= VERSIONS).map_or(0, |change| change.revision);
+        let oldest = kept.get(VERSIONS - 1).map_or(0, |change| change.revision);
         for (revision, value) in puts.into_iter().filter(|(revision, _)| *revision >= oldest) {
             let change = kept.iter().find(|change| change.revision == revision);
             let has_value = change.and_then(|change| change.current.as_ref()).is_some_and(|found| found.value == value);

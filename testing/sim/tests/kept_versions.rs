@@ -36,7 +36,7 @@ fn cluster_with_versions() -> (Cluster, [Vec<Change>; 3]) {
     write(&mut cluster, Put::new("key", "small"));
     (0..10).for_each(|number| write(&mut cluster, Put::new(format!("range/{number}"), "")));
     write(&mut cluster, Operation::DeletePrefix("range/".into()));
-    write(&mut cluster, Put::new("expiring", "for good"));
+    write(&mut cluster, Put::new("expiring", "no TTL"));
     write(&mut cluster, Put { lifetime: Lifetime::Ttl(1_000), ..Put::new("expiring", "for a second") });
     run_for(&mut cluster, 3_000);
     write(&mut cluster, Put::new("last", ""));
@@ -77,7 +77,7 @@ fn a_snapshot_and_a_recovery_keep_the_versions() {
     assert_eq!(read_all(&mut cluster, 2), kept);
 
     let id = cluster.inspect(2, |it| it.view.cluster_id()).flatten().unwrap();
-    (0..3).for_each(|node| cluster.stop(node, true));
+    (0..3).for_each(|node| cluster.stop(node, false));
     cluster.recover(2, id).unwrap();
     cluster.start(2);
     wait_until_ready(&mut cluster, 2);
@@ -122,7 +122,8 @@ fn a_restore_keeps_the_versions_and_raises_a_held_cluster_version() {
 
 #[test]
 fn a_deleted_key_is_forgotten_after_30_days() {
-    for (days, left) in [(29, [2, 2, 3]), (31, [2, 0, 0])] {
+    // The last clock is wrong for less than the interval of the search.
+    for (days, back, left) in [(29, 0, [2, 2, 3]), (31, 0, [2, 0, 0]), (31, 31, [2, 2, 3])] {
         let mut cluster = Cluster::new(1, 1);
         cluster.start(0);
         wait_until_ready(&mut cluster, 0);
@@ -136,7 +137,9 @@ fn a_deleted_key_is_forgotten_after_30_days() {
         write(&mut cluster, Put::new("last", ""));
         compact(&mut cluster, 0).unwrap();
         cluster.sim.move_clock(0, days * 86_400_000);
-        run_for(&mut cluster, 65_000);
-        assert_eq!(read_all(&mut cluster, 0).each_ref().map(Vec::len), left, "after {days} days");
+        run_for(&mut cluster, 25_000);
+        cluster.sim.move_clock(0, -back * 86_400_000);
+        run_for(&mut cluster, 25_000);
+        assert_eq!(read_all(&mut cluster, 0).each_ref().map(Vec::len), left, "{days} days ahead, and {back} back");
     }
 }

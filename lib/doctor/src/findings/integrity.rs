@@ -56,8 +56,8 @@ impl Report<'_> {
             let keys = format_count(integrity.unreadable_keys, "key", "keys");
             let advice = format!(
                 "Keep the node running. It has found no intact copy of {keys}, which `muster cluster check` names. \
-                 Start any node that is down. If that does not help, write or delete each of these keys. See \
-                 docs/operations/corruption.md."
+                 Start any node that is down. If that does not help, write or delete each of these keys, and purge \
+                 their kept versions. See docs/operations/corruption.md."
             );
             return (Level::Critical, advice);
         }

@@ -39,9 +39,11 @@ impl Engine {
         for row in snapshot.range(..) {
             let (name, stored) = row?;
             // The ring has no rows in this family.
-            match rows::parse_kept_row_name(&name).filter(|_| name[0] == KEPT_VERSION) {
-                Some((_, key)) => search.check_row(key, &stored, |value| value.is_kept_version = true)?,
-                None => search.check_row(&name[1..], &stored, |_| ())?,
+            match (name[0], rows::parse_kept_row_name(&name)) {
+                (KEPT_VERSION, Some((_, key))) => {
+                    search.check_row(key, &stored, |value| value.is_kept_version = true)?
+                }
+                _ => search.check_row(&name[1..], &stored, |_| ())?,
             }
             if self.is_closing() {
                 return Err(StateError::Closed);

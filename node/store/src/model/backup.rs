@@ -33,7 +33,12 @@ pub enum Item {
     KeepRules(KeepRules),
     /// A key and the list of its kept changes.
     KeptList(Bytes, KeptList),
-    /// One change in a kept list.
+    /// Follows a key whose current value is the last change in its kept list, so that the value is stored only once.
+    KeptCurrent {
+        /// The message of the write.
+        message: Option<String>,
+    },
+    /// Any other change in a kept list.
     KeptVersion {
         /// The key.
         key: Bytes,
@@ -84,7 +89,9 @@ impl Item {
     /// join it, and diverge.
     pub fn required_version(&self) -> ClusterVersion {
         match self {
-            Self::KeepRules(_) | Self::KeptList(..) | Self::KeptVersion { .. } => ClusterVersion::V9,
+            Self::KeepRules(_) | Self::KeptList(..) | Self::KeptCurrent { .. } | Self::KeptVersion { .. } => {
+                ClusterVersion::V9
+            }
             Self::End | Self::Setting(..) | Self::Users(_) | Self::Lease { .. } | Self::Key(..) => {
                 ClusterVersion::FIRST
             }
@@ -97,7 +104,12 @@ impl Item {
             Self::Key(..) => summary.keys += 1,
             Self::Lease { .. } => summary.leases += 1,
             Self::Users(users) => summary.users = users.users.len() as u64,
-            Self::Setting(..) | Self::End | Self::KeepRules(_) | Self::KeptList(..) | Self::KeptVersion { .. } => {}
+            Self::Setting(..)
+            | Self::End
+            | Self::KeepRules(_)
+            | Self::KeptList(..)
+            | Self::KeptCurrent { .. }
+            | Self::KeptVersion { .. } => {}
         }
     }
 }

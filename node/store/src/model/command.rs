@@ -235,14 +235,6 @@ impl Command {
         }
     }
 
-    /// Returns whether the command is refused on a full disk.
-    pub fn needs_disk_space(&self) -> bool {
-        match self {
-            Self::Kv(operation) => operation.needs_disk_space(),
-            Self::Cluster(operation) => matches!(operation, ClusterOperation::KeepVersions { versions: 1.., .. }),
-        }
-    }
-
     /// Returns whether the command may visit any number of keys, so that it is applied in several batches.
     pub fn may_visit_many_keys(&self) -> bool {
         match self {

@@ -92,7 +92,7 @@ struct BackupLoader<'a> {
     leases: RowSorter,
     /// The rows that sort after the leases: kept versions, and the keys of the leases that have several.
     last_rows: RowSorter,
-    /// Is reused for the row of each key.
+    /// The row or stub of the last key.
     buffer: Vec<u8>,
 }
 
@@ -133,10 +133,12 @@ impl BackupLoader<'_> {
                 if let Some(record) = record {
                     self.store_row(record, &mut stored)?;
                 }
-                self.last_rows.push(&rows::kept_row_name(KEPT_VERSION, revision, &key), &[&stored])?;
-                if let Some(message) = message {
-                    self.last_rows.push(&rows::kept_row_name(KEPT_MESSAGE, revision, &key), &[message.as_bytes()])?;
-                }
+                push_kept_version(&mut self.last_rows, revision, &key, &stored, message)?;
+            }
+            Item::KeptCurrent { message } => {
+                let last_key = self.tables.name.strip_prefix(&[KEY]).zip(rows::parse_key_row_header(&self.buffer));
+                let (key, (head, _)) = last_key.ok_or(StateError::UnorderedBackup)?;
+                push_kept_version(&mut self.last_rows, head.modify, key, &self.buffer, message)?;
             }
             Item::End => {}
         }
@@ -216,6 +218,19 @@ impl BackupLoader<'_> {
         }
         tables.write_all(last_rows)
     }
+}
+
+fn push_kept_version(
+    sorter: &mut RowSorter,
+    revision: u64,
+    key: &[u8],
+    stored: &[u8],
+    message: Option<String>,
+) -> Result<(), StateError> {
+    if let Some(message) = message {
+        sorter.push(&rows::kept_row_name(KEPT_MESSAGE, revision, key), &[message.as_bytes()])?;
+    }
+    sorter.push(&rows::kept_row_name(KEPT_VERSION, revision, key), &[stored])
 }
 
 /// Writes rows into tables, and refuses those that are out of order, because `lsm-tree` would panic.

@@ -93,18 +93,26 @@ async fn a_full_ring_refuses_values_takes_deletes_and_recovers() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn a_purge_frees_a_disk_that_kept_versions_have_filled() {
-    let (_disk, mut cluster) = alone(SMALLEST).await;
+    let (disk, mut cluster) = alone(4 * SMALLEST).await;
     cluster.usable().await;
     let url = |path: &str| cluster.nodes[0].url(path);
-    let keep = |versions: u32| {
-        cluster.http.put(url("/versions/rules"), json!({"prefix": "k", "versions": versions}).to_string())
+    let keep = |prefix: &str, versions: u32| {
+        cluster.http.put(url("/versions/rules"), json!({"prefix": prefix, "versions": versions}).to_string())
     };
-    keep(100).ok().await;
-    let mut taken = 0;
-    while put(&cluster, &format!("kv/k{}", taken % 3), taken).await.0 != 507 {
-        taken += 1;
-        assert!(taken < 256, "more than the disk holds");
+    cluster.http.put(url("/kv/other"), "").ok().await;
+    keep("k", 100).ok().await;
+    for number in 0..60 {
+        assert!(matches!(put(&cluster, &format!("kv/k{}", number % 3), number).await.0, 200 | 201));
     }
+    // The node first frees its log, so take that space too.
+    eventually("a rule that needs space is refused", SOON, async || {
+        disk.fill(48 << 20);
+        let status = keep("other", 1).send().await.unwrap().status;
+        keep("other", 0).send().await.unwrap();
+        (status == 507).then_some(())
+    })
+    .await;
+    keep("k", 99).ok().await;
     let full = value_bytes(&cluster, "state");
     for key in ["k0", "k1", "k2"] {
         cluster.http.post(url("/versions/purge"), &json!({"key": key})).ok().await;

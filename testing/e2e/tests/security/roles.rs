@@ -66,10 +66,14 @@ const TABLE: &[Row] = &[
           (Method::Resign, r#"{"leader":{"key":"YS94","rev":1}}"#)]),
     (OWNER, &["POST /increment/a/n", r#"POST /txn {"else":[{"increment":{"key":"a/n"}}]}"#], &[]),
     (READERS, &["GET /kv?prefix=a/&delimiter=/"], &[]),
+    // These show only what the caller may read: see `node/testdata/http/versions.txt`.
+    (READERS, &["GET /history?prefix=a"], &[]),
+    (USERS, &["GET /versions/rules", "GET /whoami"], &[]),
+    (ROOT, &["PUT /versions/rules", "POST /versions/purge"], &[]),
     (ROOT, &["GET /kv?delimiter=/"], &[]),
     (RING, &["GET /d/a/k", "GET /d?prefix=a/", "PUT /d/a/k", "DELETE /d/a/k", "GET /cluster/ring?key=a/k"], &[]),
     // Other keys, ranges that reach beyond `a/`, and a lease with another key.
-    (ROOT, &["GET /kv/b", "GET /kv", "GET /kv?prefix=a", "GET /history/b", "GET /history?prefix=a",
+    (ROOT, &["GET /kv/b", "GET /kv", "GET /kv?prefix=a", "GET /history/b", "GET /history?prefix=a&revision=2",
              "GET /watch", "GET /watch?start=a/",
              "PUT /kv/c", "DELETE /kv?prefix=c", "PUT /kv/a/x?lease=2", "GET /leases/2", "POST /leases/2/renew",
              r#"POST /locks/l {"lease":"2"}"#, "GET /locks/m", "GET /d/b", "GET /d", "PUT /d/b",

@@ -83,7 +83,8 @@ pub(super) async fn get_key_history(
     params(
         ("prefix" = Option<String>, Query, description = "The keys with this prefix. The default is all keys."),
         ("since" = Option<String>, Query,
-            description = "Only the changes from this time on: an age such as `1h`, or a time such as `2026-12-29T09:30:00Z`."),
+            description = "Only the changes from this time on: an age such as `1h`, or a time such as `2026-12-29T09:30:00Z`. \
+                This leaves out changes without a time, which had left the history before their rule was set."),
         ("revision" = Option<u64>, Query, description = "Only the changes of this revision. Excludes `since`."),
         ("before" = Option<String>, Query, description = "The `next` of the previous page."),
         ("limit" = Option<u64>, Query, minimum = 1, maximum = 1000, description = "1 to 1,000 changes."),

@@ -547,7 +547,7 @@ impl SseStream {
 
 impl EventDetails {
     fn previous_of(self, event: &KeyEvent) -> Option<&Versioned> {
-        event.previous.as_ref().filter(|_| self.previous_after.is_some_and(|floor| event.at.revision > floor))
+        if event.at.revision > self.previous_after? { event.previous.as_ref() } else { None }
     }
 
     fn cached_text(self, event: &KeyEvent) -> &OnceLock<Bytes> {

@@ -24,12 +24,12 @@ pub(super) async fn get_identity(app: &AppState, request: &HttpRequest) -> Resul
     let (caller, users) = (caller(request), app.gate.users());
     let root = caller.rights(&users)? == Rights::All;
     let roles = caller.name().and_then(|name| users.users.get(name)).map(|user| user.roles.clone()).unwrap_or_default();
-    let granted = roles.iter().filter(|_| !root).filter_map(|role| users.roles.get(role));
+    let granted = roles.iter().filter_map(|role| users.roles.get(role)).flat_map(|role| role.permissions());
     let identity = Identity {
         cluster_name: app.cluster_reports.cluster_name.clone(),
         user: caller.name().map(str::to_owned),
         root,
-        permissions: granted.flat_map(|role| role.permissions()).map(Permission::to_api_permission).collect(),
+        permissions: if root { Vec::new() } else { granted.map(Permission::to_api_permission).collect() },
         roles,
         // The first request for the ring creates its layout.
         ring_used: app.ring.layout().version > 0,

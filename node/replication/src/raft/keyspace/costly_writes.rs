@@ -87,7 +87,8 @@ impl CostlyWrites {
         let permits = (written + cost.ranges).div_ceil(PERMIT_BYTES).min(PERMITS as usize);
         permit.merge(self.acquire_budget(permits.saturating_sub(permit.num_permits()) as u32).await?);
 
-        if is_leader && command.needs_disk_space() {
+        let needs_space = matches!(command, Command::Kv(operation) if operation.needs_disk_space());
+        if is_leader && needs_space {
             // Measure the free disk space now, because the periodic measurement may not include the previous costly
             // write.
             let log = self.storage.log().clone();

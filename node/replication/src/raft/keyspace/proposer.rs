@@ -24,7 +24,7 @@ use futures_util::FutureExt;
 use muster_common::fair::{self, ClientId};
 use muster_common::{tasks, wakeups};
 use muster_store::memory;
-use muster_store::model::{ClusterOperation, Outcome, Rejection, Write};
+use muster_store::model::{ClusterOperation, Command, Outcome, Rejection, Write};
 use muster_store::state::{ApplyProgress, State};
 use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
@@ -442,7 +442,7 @@ async fn propose_batch<P: Permit>(context: Arc<Context>, mut batch: Vec<Job>, pe
 /// Returns whether a write is refused on a full disk. Deletes are allowed because they free space, and cluster settings
 /// because they are small.
 fn needs_disk_space(write: &Write) -> bool {
-    write.command.needs_disk_space()
+    matches!(&write.command, Command::Kv(operation) if operation.needs_disk_space())
 }
 
 /// Proposes the writes of several jobs as one entry, and distributes the outcomes.
@@ -656,7 +656,10 @@ mod tests {
     use bytes::BytesMut;
     use muster_api::header::MAX_IDEMPOTENCY_KEY;
     use muster_api::key::MAX_KEY;
-    use muster_store::model::{Command, Condition, Envelope, Idempotency, MAX_VALUE, Operation, Put, Step, Txn};
+    use muster_api::versions::MAX_MESSAGE;
+    use muster_store::model::{
+        Command, Condition, Envelope, Idempotency, MAX_VALUE, Operation, Origin, Put, RetryId, Step, Txn,
+    };
 
     use super::*;
     use crate::peers::frame;
@@ -667,10 +670,9 @@ mod tests {
     fn write(value: usize) -> Write {
         let put = Put { content_type: Some("t".repeat(256).into()), ..Put::new("k".repeat(MAX_KEY), vec![0; value]) };
         let operation = Operation::Put(put, Condition::ModifiedAt(vec![u64::MAX; 64]));
-        Write {
-            command: Command::Kv(operation),
-            envelope: Envelope::keyed(Idempotency { key: "i".repeat(MAX_IDEMPOTENCY_KEY), digest: u64::MAX }),
-        }
+        let mark = Some(RetryId::Key(Idempotency { key: "i".repeat(MAX_IDEMPOTENCY_KEY), digest: u64::MAX }));
+        let origin = Origin { mark, message: Some("m".repeat(MAX_MESSAGE).into()), ..Origin::NODE };
+        Write { command: Command::Kv(operation), envelope: Envelope::Authored(origin) }
     }
 
     fn job(writes: Vec<Write>) -> Job {

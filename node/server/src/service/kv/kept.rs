@@ -6,23 +6,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::versions::FORGET_DELETED_AFTER;
+use muster_cluster::world;
 use muster_replication::raft::{ClusterView, Proposer};
 use muster_store::disk::reads::DiskReads;
-use muster_store::model::{Author, ClusterOperation, Command, Keys, Outcome, ReadError, WriteError, records};
+use muster_store::model::{Author, ClusterOperation, Command, Keys, Outcome, ReadError, WriteError};
 use muster_store::state::{Reader, State};
 use tokio::time::{Instant, sleep};
 
 use super::Keyspace;
 
-/// How often the leader looks for deleted keys to forget. The search reads all kept lists.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(3_600);
-/// How often a node checks whether it has become the leader, and so has to search.
-const POLL_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the leader looks for deleted keys to forget. A simulation cannot wait for days.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(if cfg!(simulated) { 20 } else { 24 * 3_600 });
 /// One step of the search reads this many lists. So one command forgets at most as many keys, which takes milliseconds.
 const LISTS_PER_STEP: usize = 256;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// For how long after a restore nothing is forgotten. The operator may have restored an old backup for these very keys.
-const RESTORE_GRACE: Duration = Duration::from_secs(24 * 3_600);
 
 impl Keyspace {
     /// Keeps the last `versions` changes of each key under `prefix`, or removes that rule if `versions` is 0.
@@ -33,6 +30,9 @@ impl Keyspace {
         author: &Author,
         timeout: Duration,
     ) -> Result<(), WriteError> {
+        if versions > 0 {
+            self.check_space_for_rule(prefix.clone()).await?;
+        }
         let command = Command::Cluster(ClusterOperation::KeepVersions { prefix, versions });
         self.submit_command(command, author.into(), Instant::now() + timeout).await.map(drop)
     }
@@ -45,19 +45,38 @@ impl Keyspace {
             _ => Err(WriteError::IdempotencyMismatch),
         }
     }
+
+    /// Refuses a rule whose first versions would fill the disk. No replica could get past that command.
+    async fn check_space_for_rule(&self, prefix: Bytes) -> Result<(), WriteError> {
+        // Merging the new tables takes as much again.
+        let bytes = 2 * self.disk.scan(move |reader| reader.estimate_new_rule_bytes(&prefix)).await?;
+        let log = self.log.clone();
+        let disk = world::spawn_blocking(move || log.measure_disk()).await.map_err(|_| WriteError::Stopping)?;
+        let is_leader_full = self.view.leader().is_some_and(|leader| self.view.is_leader_out_of_space(leader));
+        if bytes > 0 && (is_leader_full || !disk.has_space_for(bytes)) {
+            let needed = bytes.div_ceil(1 << 20);
+            return Err(WriteError::DiskFull(format!(
+                "the disk has no room for the {needed} MiB that this rule needs"
+            )));
+        }
+        Ok(())
+    }
 }
 
 /// While this node leads, regularly forgets the keys that were deleted [`FORGET_DELETED_AFTER`] ago.
+///
+/// One reading of the wall clock must not delete data. So the key must already have been deleted and old enough a whole
+/// interval of monotonic time earlier. That also leaves a day to an operator who has restored an old backup for such keys.
 pub(super) async fn forget_deleted_keys(view: Arc<ClusterView>, proposer: Proposer, disk: Arc<DiskReads<State>>) {
     loop {
-        sleep(POLL_INTERVAL).await;
-        let now = view.clock.now();
-        let restoration = records::RESTORATION.get_valid(&view.configuration());
-        let is_in_grace = restoration.is_some_and(|it| now < Duration::from_millis(it.time_ms) + RESTORE_GRACE);
-        if !view.is_active_leader() || is_in_grace {
+        let earlier_time = view.clock.now();
+        let earlier_revision = disk.scan(|reader| Ok(reader.revision())).await.unwrap_or(0);
+        sleep(SEARCH_INTERVAL).await;
+        if !view.is_active_leader() || view.clock.clocks_disagree() {
             continue;
         }
-        let cutoff = now.saturating_sub(FORGET_DELETED_AFTER).as_secs();
+        let cutoff =
+            (earlier_revision, earlier_time.min(view.clock.now()).saturating_sub(FORGET_DELETED_AFTER).as_secs());
         let mut next = Some(Bytes::new());
         // After a failure, the next search starts over.
         while let Some(start) = next.take()
@@ -72,15 +91,15 @@ pub(super) async fn forget_deleted_keys(view: Arc<ClusterView>, proposer: Propos
             }
             next = rest;
         }
-        sleep(SEARCH_INTERVAL - POLL_INTERVAL).await;
     }
 }
 
 /// The keys to forget with the revisions of their deletes, and the key at which the search continues.
 type SearchStep = (Vec<(Bytes, u64)>, Option<Bytes>);
 
-/// Searches some lists from the key `start` on for keys that were deleted before the second `cutoff`.
-fn find_old_deletes(reader: &Reader, start: &Bytes, cutoff: u64) -> Result<SearchStep, ReadError> {
+/// Searches some lists from the key `start` on for keys that were deleted by the revision and before the second in
+/// `cutoff`.
+fn find_old_deletes(reader: &Reader, start: &Bytes, cutoff: (u64, u64)) -> Result<SearchStep, ReadError> {
     let (mut deletes, mut next, mut lists) = (Vec::new(), None, 0);
     reader.scan_kept_deletes(&Keys::Range { start: start.clone(), end: None }, |key, delete| {
         lists += 1;
@@ -88,7 +107,7 @@ fn find_old_deletes(reader: &Reader, start: &Bytes, cutoff: u64) -> Result<Searc
             next = Some(Bytes::copy_from_slice(key));
             return Break(());
         }
-        let old = delete.filter(|(_, time)| *time < cutoff);
+        let old = delete.filter(|(revision, time)| *revision <= cutoff.0 && *time < cutoff.1);
         deletes.extend(old.map(|(revision, _)| (Bytes::copy_from_slice(key), revision)));
         Continue(())
     })?;

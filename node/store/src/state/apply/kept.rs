@@ -59,6 +59,7 @@ impl Applier<'_> {
     /// May commit in between, and starts over after a crash. A new rule is stored first and an old one is removed last,
     /// so that no list is ever without a rule, and a second attempt has the same outcome.
     pub(super) fn set_keep_rule(&mut self, prefix: &Bytes, versions: u32) -> Result<Outcome, StateError> {
+        self.part.deleted = 1;
         let mut rules = self.keep_rules()?.clone();
         if versions == 0 {
             if rules.0.remove(prefix).is_none() {

@@ -5,6 +5,8 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use bytes::Bytes;
 
 use super::Reader;
+use crate::engine::Snapshot;
+use crate::error::StateError;
 use crate::model::backup::{Item, KeyRecord};
 use crate::model::kept::{KeepRules, KeptList};
 use crate::model::kv::times::{TimeSearch, UnknownTime};
@@ -13,10 +15,27 @@ use crate::rows::{self, DELETED, Deletion, KEEP_RULES, KEPT_LIST, KEPT_MESSAGE, 
 use crate::state::read;
 use crate::values::full_row_len;
 
+/// About the size of a list with one change.
+const NEW_LIST_BYTES: usize = 32;
+
 impl Reader {
     /// Returns the rules for kept versions.
     pub fn keep_rules(&self) -> Result<KeepRules, ReadError> {
         Ok(read::decode_row_or_default(&self.generation, &self.snapshot, KEEP_RULES)?)
+    }
+
+    /// Estimates how many bytes a rule for `prefix` would add at once. It copies each key's row, but shares a large value.
+    pub fn estimate_new_rule_bytes(&self, prefix: &Bytes) -> Result<u64, ReadError> {
+        if self.keep_rules()?.find_limit(prefix).is_some() {
+            return Ok(0);
+        }
+        let mut bytes = 0;
+        for row in self.snapshot.scan_range(&rows::row_name_range(&[KEY], &Keys::Prefix(prefix.clone()), None)) {
+            let (name, stored) = row?;
+            self.budget.consume_bytes(name.len() + stored.len())?;
+            bytes += (2 * name.len() + stored.len() + NEW_LIST_BYTES) as u64;
+        }
+        Ok(bytes)
     }
 
     /// Returns a revision at which `key` was as it was at the start of `second`. Unlike [`Self::revision_at_time`], this
@@ -31,7 +50,7 @@ impl Reader {
         for change in list.changes.iter().rev() {
             search.record_revision_time(if change.time == 0 { list.began } else { change.time }, change.revision);
         }
-        search.finish().or(in_history)
+        if list.changes.is_empty() { in_history } else { Ok(search.finish()?) }
     }
 
     /// Returns the revision to which the history must be compacted to hide all old values of `key`, or `None` if they are
@@ -56,8 +75,8 @@ impl Reader {
         })
     }
 
-    /// Visits the kept lists of `keys` in order. Passes the key, the number of its changes, and their size in bytes. The
-    /// current value does not count.
+    /// Visits the kept lists of `keys` in order. Passes the key, the number of its changes, and their size in bytes. A
+    /// large current value does not count, because the key has the same stub.
     pub fn scan_kept_sizes(
         &self,
         keys: &Keys,
@@ -67,8 +86,9 @@ impl Reader {
             let mut bytes = 0;
             for (age, change) in list.changes.iter().rev().enumerate() {
                 let message = if change.has_message { self.read_kept_message(key, change.revision)? } else { None };
-                let row = if age == 0 { Bytes::new() } else { self.read_kept_row(key, change.revision)? };
-                bytes += key.len() + change.author.len() + message.map_or(0, |it| it.len()) + full_row_len(&row);
+                let row = self.read_kept_row(key, change.revision)?;
+                let row_bytes = if age == 0 { row.len() } else { full_row_len(&row) };
+                bytes += key.len() + change.author.len() + message.map_or(0, |it| it.len()) + row_bytes;
             }
             Ok(visit(key, list.changes.len(), bytes as u64))
         })
@@ -77,10 +97,10 @@ impl Reader {
     /// Calls `visit` with the rules and the lists of a backup.
     pub(super) fn export_kept_lists(
         &self,
+        rules: &KeepRules,
         visit: &mut impl FnMut(Item) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, ReadError> {
-        let rules = self.keep_rules()?;
-        let mut flow = if rules.0.is_empty() { Continue(()) } else { visit(Item::KeepRules(rules)) };
+        let mut flow = if rules.0.is_empty() { Continue(()) } else { visit(Item::KeepRules(rules.clone())) };
         if flow.is_continue() {
             self.scan_kept_lists(&Keys::ALL, |key, list| {
                 flow = visit(Item::KeptList(Bytes::copy_from_slice(key), list));
@@ -90,7 +110,16 @@ impl Reader {
         Ok(flow)
     }
 
-    /// Calls `visit` with the kept versions of a backup.
+    /// Returns the item that follows a key with the row `stored` in a backup, if that key is kept.
+    pub(super) fn export_kept_current(&self, key: &[u8], stored: &[u8]) -> Result<Option<Item>, ReadError> {
+        let revision = self.parse_row(key, stored)?.head.modify;
+        if self.snapshot.get(&kept_row_name(KEPT_VERSION, revision, key))?.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(Item::KeptCurrent { message: self.read_kept_message(key, revision)? }))
+    }
+
+    /// Calls `visit` with the other kept versions of a backup.
     pub(super) fn export_kept_versions(
         &self,
         visit: &mut impl FnMut(Item) -> ControlFlow<()>,
@@ -98,6 +127,9 @@ impl Reader {
         for row in self.snapshot.scan_prefix(&[KEPT_VERSION]) {
             let (name, stored) = row?;
             let (revision, key) = self.parse_kept_row_name(&name)?;
+            if is_current_version(&self.snapshot, &name, &stored)? {
+                continue;
+            }
             let found = (!stored.is_empty()).then(|| self.parse_row(key, &stored)?.read()).transpose()?;
             let (record, message) = (found.map(KeyRecord::from), self.read_kept_message(key, revision)?);
             if visit(Item::KeptVersion { key: Bytes::copy_from_slice(key), revision, record, message }).is_break() {
@@ -150,5 +182,19 @@ impl Reader {
         let mut list = KeptList::parse(row).ok_or_else(|| self.generation.corrupt_row_error(key))?;
         list.changes.pop_if(|last| last.revision > self.revision());
         Ok(list)
+    }
+}
+
+/// Returns whether a row is a kept version that its key still has.
+pub(in crate::state) fn is_current_version(
+    snapshot: &Snapshot,
+    name: &[u8],
+    stored: &[u8],
+) -> Result<bool, StateError> {
+    match (name.first(), rows::parse_kept_row_name(name)) {
+        (Some(&KEPT_VERSION), Some((_, key))) => {
+            Ok(snapshot.get(&rows::row_name(KEY, key))?.is_some_and(|current| current == stored))
+        }
+        _ => Ok(false),
     }
 }

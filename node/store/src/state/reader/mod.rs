@@ -5,6 +5,8 @@
 //! Scans read a large value only if their visitor asks for it.
 
 mod attribution;
+mod backward;
+mod change_page;
 mod changes;
 mod count;
 mod deleted;
@@ -29,6 +31,7 @@ use bytes::Bytes;
 pub use self::attribution::Attribution;
 pub use self::changes::{Change, ChangeCursor, ChangeList, ChangeQuery};
 use self::deleted::DeletedKeys;
+pub(super) use self::kept::is_current_version;
 use self::results::HeldResults;
 use self::versions::{Latest, VersionReader};
 use super::generation::Generation;
@@ -57,7 +60,7 @@ const CHECKED_LEASE_KEYS: usize = 256;
 /// How many rows a backup reads ahead, which is enough to keep a disk busy.
 const PREFETCHED_ROWS: usize = 64;
 
-const MID_WRITE: &str = "this node is applying a very large delete; retry a little later";
+const MID_WRITE: &str = "this node is applying a very large write; retry a little later";
 
 /// A snapshot of the keys, with their history. Its methods may block on the disk.
 pub struct Reader {
@@ -287,7 +290,7 @@ impl Reader {
 
     /// Calls `visit` with each item of a backup: the settings, the users, the leases, the keys and the kept versions.
     pub fn export_backup_items(&self, mut visit: impl FnMut(Item) -> ControlFlow<()>) -> Result<(), ReadError> {
-        if self.applied.is_write_partially_applied() {
+        if self.applied.part.as_ref().is_some_and(|part| part.events > 0 || part.deleted > 0) {
             return Err(ReadError::NotReady(MID_WRITE.to_owned()));
         }
         let ClusterRows { configuration, users, .. } = ClusterRows::read(&self.generation, &self.snapshot)?;
@@ -299,7 +302,8 @@ impl Reader {
                 return Ok(());
             }
         }
-        if self.export_kept_lists(&mut visit)?.is_break() {
+        let rules = self.keep_rules()?;
+        if self.export_kept_lists(&rules, &mut visit)?.is_break() {
             return Ok(());
         }
         // In key order, large values are scattered over the disk, so request each one some time before it is needed.
@@ -314,7 +318,9 @@ impl Reader {
             let Some((name, stored)) = prefetched.pop_front() else { return self.export_kept_versions(&mut visit) };
             let key = &name[1..];
             let found = self.visit_key_at_revision(key, Some(&stored), self.revision(), |row| row.read())?;
-            if visit(Item::Key(Bytes::copy_from_slice(key), found.map(KeyRecord::from))).is_break() {
+            let kept = if rules.find_limit(key).is_some() { self.export_kept_current(key, &stored)? } else { None };
+            let item = Item::Key(Bytes::copy_from_slice(key), found.map(KeyRecord::from));
+            if visit(item).is_break() || kept.is_some_and(|item| visit(item).is_break()) {
                 return Ok(());
             }
         }

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use lsm_tree::Slice;
 use serde::{Deserialize, Serialize};
 
+use super::reader::is_current_version;
 use super::{Generation, read_applied_state};
 use crate::disk::DISK_RESERVE_BYTES;
 use crate::engine::{LiveValues, RowIter, SearchStep, Snapshot};
@@ -28,7 +29,7 @@ use crate::files::Access;
 use crate::log::free_bytes;
 use crate::model::{ClusterVersion, Position};
 use crate::rows::{APPLIED, AppliedState};
-use crate::values::{SequentialReader, ValueReceiver, full_row_len};
+use crate::values::{SequentialReader, ValueReceiver, full_row_len, len_in_value_log};
 
 mod frame;
 
@@ -164,7 +165,9 @@ impl SnapshotView {
         let mut state_bytes = 0;
         for row in self.snapshot.range(..) {
             let (name, stored) = row?;
-            state_bytes += (name.len() + full_row_len(&stored)) as u64;
+            // A key and its newest kept version share a large value, which is sent once.
+            let is_shared = len_in_value_log(&stored) > 0 && is_current_version(&self.snapshot, &name, &stored)?;
+            state_bytes += (name.len() + if is_shared { stored.len() } else { full_row_len(&stored) }) as u64;
         }
         Ok(self.add_history_to_size(state_bytes))
     }

@@ -83,6 +83,19 @@ fn denied(error: AccessError) -> Outcome {
 }
 
 #[test]
+fn a_write_with_a_message_is_checked_like_any_other() {
+    let replica = Replica::new();
+    let logged = |key| {
+        let write = by(Origin { message: Some("why".into()), ..(&replica.login("ann")).into() }, put(key, ""));
+        let decoded: Write = postcard::from_bytes(&postcard::to_vec(&write).unwrap()).unwrap();
+        assert_eq!((&decoded, decoded.author_label().as_deref()), (&write, Some("ann")));
+        decoded
+    };
+    assert!(matches!(replica.apply([logged("a/k")]), Outcome::Put { .. }));
+    assert_eq!(replica.apply([logged("b/k")]), denied(AccessError::Keys));
+}
+
+#[test]
 fn a_write_is_checked_against_the_change_before_it() {
     let replica = Replica::new();
     for (changes, error) in [

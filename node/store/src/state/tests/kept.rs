@@ -1,6 +1,7 @@
 //! Kept versions. [`super::random`] compares them with the model after each entry; these tests cover the rest.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
 use muster_api::users::KeyspaceKind::Kv;
 use muster_api::versions::MAX_RULES;
@@ -10,10 +11,10 @@ use super::corruption::{first_file, flip, marked};
 use super::healing::{corrupt_values, digest, repair_from, scrub};
 use super::model::{Kept, Model};
 use super::random::normal;
-use super::values::{compact, fill, write};
+use super::values::{compact, fill, filled, write};
 use super::*;
 use crate::model::backup::{Item, KeyOrder};
-use crate::model::{Author, Origin, Rejection};
+use crate::model::{Origin, Rejection};
 
 fn keep(prefix: &str, versions: u32) -> ClusterOperation {
     ClusterOperation::KeepVersions { prefix: prefix.to_owned().into(), versions }
@@ -140,11 +141,44 @@ fn a_restored_cluster_continues_its_lists() {
 }
 
 #[test]
-fn a_message_is_part_of_the_log_and_skips_no_permission_check() {
-    let origin = Origin { author: Author::Unproven, mark: None, message: Some("why".into()) };
-    let described = Write { envelope: Envelope::Authored(origin), ..put("k", "v").into() };
-    assert_eq!(postcard::from_bytes::<Write>(&postcard::to_vec(&described).unwrap()).unwrap(), described);
-    assert_eq!(described.author_label().as_deref(), Some("(anonymous)"));
+fn a_large_current_value_counts_once_in_snapshots_backups_and_restores() {
+    let (_dir, state) = keeping();
+    fill(&state, 0..50);
+    compact(&state);
+    let dir = tempfile::tempdir().unwrap();
+    let items = export(&state);
+    let restored = load(&dir, KeyOrder::Sorted, &items).unwrap();
+    let mut view = restored.snapshot_view().unwrap();
+    view.omit_history().unwrap();
+    let sizes = [
+        view.estimate_size().unwrap().state_bytes,
+        postcard::to_vec(&items).unwrap().len() as u64,
+        restored.current_generation().engine().unwrap().value_log().bytes(),
+    ];
+    assert!(sizes.iter().all(|bytes| (50_000..75_000).contains(bytes)), "{sizes:?}");
+}
+
+#[test]
+fn no_backup_has_half_of_a_new_rule() {
+    let (_dir, state) = filled();
+    state.lock_applier().unwrap().crash_after = Some(2);
+    assert!(state.apply(&[entry(1_000, 0, vec![keep("", 3).into()])]).is_err());
+    let exported = state.reader().unwrap().export_backup_items(|_| ControlFlow::Continue(()));
+    assert!(matches!(exported, Err(ReadError::NotReady(_))));
+}
+
+#[test]
+fn a_page_skips_the_other_keys_of_a_large_revision() {
+    let (_dir, state) = keeping();
+    let keys = (0..1_000).map(|number| format!("{}/{number}", ["a", "c"][number % 2])).chain(["b".to_owned()]);
+    state.apply(&[entry(2, 0, keys.map(|key| put(&key, "").into()).collect())]).unwrap();
+    write(&state, delete_prefix(""));
+    write(&state, put("last", ""));
+    compact(&state);
+    let before = Some(ChangeCursor::Kept(1_003, Bytes::new()));
+    let query = ChangeQuery { before, ..ChangeQuery::new(Keys::Prefix("b".into()), 2) };
+    let page = state.reader().unwrap().with_budget(ScanBudget::new(2_000)).read_changes(&query).unwrap();
+    assert_eq!(Vec::from_iter(page.changes.iter().map(|change| change.revision)), [1_003, 1_002]);
 }
 
 #[test]
