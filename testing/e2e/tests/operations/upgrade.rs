@@ -313,6 +313,32 @@ async fn old_and_new_nodes_give_the_same_history_of_a_prefix() {
     assert_eq!((new.0.lines().count(), &new), (4, &old));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
+async fn a_plain_lock_through_an_old_node_excludes_the_holders_of_a_semaphore() {
+    let mut cluster = old_cluster().await;
+    cluster.nodes[0].process.terminate(STOP).await;
+    cluster.nodes[0].process.run_as(binaries::program("muster-node"));
+    cluster.nodes[0].start().await;
+    cluster.settled().await;
+    let (http, new, old) = (&cluster.http, cluster.nodes[0].url("/locks/pool"), cluster.nodes[1].url("/locks/pool"));
+    let release = async |holder: Holder| http.delete(&old).query("token", holder.token).ok().await;
+    let shared = json!({"ttl": "1h", "limit": 2});
+    http.post(&old, &shared).expect(400).await;
+    let first: Holder = http.post(&new, &shared).ok().await.json();
+    let second: Holder = http.post(&new, &shared).ok().await.json();
+
+    let lease = cluster.client().grant_lease(Duration::from_hours(1)).await.unwrap().id;
+    let plain = json!({"lease": lease});
+    for holder in [first, second] {
+        http.post(&old, &plain).expect(409).await;
+        release(holder).await;
+        http.post(&new, &shared).expect(409).await;
+    }
+    release(http.post(&old, &plain).ok().await.json()).await;
+    http.post(&new, &shared).ok().await;
+}
+
 /// Restarts all nodes in turn under load, with the new or the previous release.
 async fn roll(cluster: &mut Cluster, is_upgrade: bool, step: &str) -> Vec<History> {
     let mut histories = Vec::new();
