@@ -81,6 +81,14 @@ def test_another_thread_releases_the_oldest_acquisition(client: Client, key: str
     lock.release()
 
 
+def test_a_release_spares_the_block_of_another_thread(client: Client, key: str) -> None:
+    lock = client.new_lock(key, ttl=60, limit=2)
+    with lock as held, ThreadPoolExecutor(1) as acquirer, ThreadPoolExecutor(1) as releaser:
+        assert acquirer.submit(lock.acquire).result()
+        releaser.submit(lock.release).result()
+        assert [entry.key for entry in client.list(held.key.rpartition("/")[0] + "/")] == [held.key]
+
+
 def test_a_lock_that_was_not_acquired_fails_when_it_is_used(client: Client, key: str) -> None:
     lock: Any = client.new_lock(key)
     for name in ("token", "check", "lost", "fencing_condition"):

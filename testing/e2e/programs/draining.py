@@ -128,6 +128,7 @@ def draining(cluster: Muster, sandbox: Sandbox) -> None:
     for host in HOSTS:
         drain = sandbox.directory / f"{host}.drain"
         drain.touch()
+        wait_for_removal(cluster, host)
         time.sleep(SETTLE)
         instances[host].terminate()
         instances[host].wait(30)

@@ -38,7 +38,7 @@ const MAX_QUOTED_BYTES: u64 = 200;
 /// The shell command of a health check.
 #[derive(Debug, Clone)]
 pub(crate) struct CheckCommand {
-    pub(crate) script: OsString,
+    script: OsString,
     /// Locked until the processes of a run are gone. Runs that cannot be killed, as on a hung mount, must not pile up.
     running: Arc<Mutex<()>>,
 }

@@ -179,8 +179,8 @@ class BaseLock(Generic[Held]):
         self._handle = handle
         # Each forked process has its own engine, and its own gate.
         self._gates: dict[Engine, asyncio.Semaphore] = {}
-        # Each acquisition with the task or thread that made it, oldest first.
-        self._owners: dict[Held, object] = {}
+        # Each acquisition with the task or thread that made it and whether a `with` block did, oldest first.
+        self._owners: dict[Held, tuple[object, bool]] = {}
 
     def locked(self) -> bool:
         """Returns whether this process has acquired this object. To ask about other processes, call `holder`."""
@@ -189,36 +189,40 @@ class BaseLock(Generic[Held]):
     @property
     def held(self) -> Held:
         """After `acquire`, what a `with` block would give: the fencing token, `check` and so on."""
-        held, is_certain = self._find_held()
+        held, is_certain = self._find_held(by_block=False)
         if not is_certain:
             raise RuntimeError(f"lock {self._name!r} has several holders, but was not acquired by this thread or task")
         return held
 
-    def _find_held(self) -> tuple[Held, bool]:
-        """Returns the caller's latest acquisition, or else the oldest one, and whether there was no doubt."""
+    def _find_held(self, *, by_block: bool) -> tuple[Held, bool]:
+        """Returns the caller's latest acquisition, and whether there was no doubt about it.
+
+        A caller without one gets the oldest of its own kind, so that `release` spares the blocks of other callers.
+        """
         owners, caller = self._owners.copy(), _current_task_or_thread()
         if not owners:
             raise RuntimeError(f"lock {self._name!r} is not held; use it in a `with` block, or call acquire()")
-        own = [held for held, owner in owners.items() if owner is caller]
-        return (own[-1], True) if own else (next(iter(owners)), len(owners) == 1)
+        if own := [held for held, (owner, _) in owners.items() if owner is caller]:
+            return own[-1], True
+        return min(owners, key=lambda held: owners[held][1] != by_block), len(owners) == 1
 
-    def _enter(self, wait: float | None = None) -> Steps[Held]:
+    def _enter(self, wait: float | None = None, *, by_block: bool = True) -> Steps[Held]:
         engine = self._engine.in_this_process()
         keeper = self._new_keeper(engine)
         if wait is not None:
             keeper.set_wait(wait)
         keeper.gate = self._gates.setdefault(engine, asyncio.Semaphore(keeper.limit))
         held = yield from self._handle._open(keeper)
-        self._owners[held] = _current_task_or_thread()
+        self._owners[held] = (_current_task_or_thread(), by_block)
         for inherited in [other for other in self._owners.copy() if other._resource.engine is not engine]:
             self._owners.pop(inherited, None)
         # Only this object opens the gate again, so an early `release` of the held lock admits no waiter.
         keeper.gate = None
         return held
 
-    def _leave(self, release: Callable[[Held], Steps[None]]) -> Steps[None]:
+    def _leave(self, release: Callable[[Held], Steps[None]], *, by_block: bool = True) -> Steps[None]:
         # Another thread may take the same acquisition first.
-        while self._owners.pop(held := self._find_held()[0], None) is None:
+        while self._owners.pop(held := self._find_held(by_block=by_block)[0], None) is None:
             pass
         try:
             yield from release(held)
@@ -234,7 +238,7 @@ class BaseLock(Generic[Held]):
         """
         seconds = None if wait is None else arguments.check_wait(None if wait == -1 else wait, "wait")
         try:
-            yield from self._enter(seconds if blocking else 0)
+            yield from self._enter(seconds if blocking else 0, by_block=False)
         except LockHeldError:
             return False
         return True
@@ -242,9 +246,9 @@ class BaseLock(Generic[Held]):
     def _release(self) -> Steps[None]:
         """Releases the lock, like `HeldLock.release`. Any thread may call it. Releasing a free lock is an error.
 
-        With a `limit`, it releases the latest acquisition of the calling thread or task, or else the oldest one.
+        With a `limit`, it releases the latest acquisition of the calling thread or task, or else the oldest `acquire`.
         """
-        return self._leave(BaseHeldLock._close)
+        return self._leave(BaseHeldLock._close, by_block=False)
 
 
 def _current_task_or_thread() -> object:

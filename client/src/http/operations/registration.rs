@@ -146,7 +146,14 @@ impl RegistrationBuilder {
         let (status_sender, status) = watch::channel(RegistrationStatus::Pending);
         let (stop, stopped) = oneshot::channel();
         let keys = self.puts.into_iter().map(|put| (put, KeyOwnership::Unwritten)).collect();
-        let registrar = Registrar { client: self.client, ttl: self.ttl, keys, lease: None, status: status_sender };
+        let registrar = Registrar {
+            client: self.client,
+            ttl: self.ttl,
+            keys,
+            lease: None,
+            is_revoked: false,
+            status: status_sender,
+        };
         let task = tokio::spawn(registrar.run_until_stopped(pause.clone(), stopped));
         let mut registration = Registration { status, pause, stop, task };
         if !self.is_paused {
@@ -277,6 +284,8 @@ struct Registrar {
     keys: Vec<(txn::Put, KeyOwnership)>,
     /// The latest lease, which may have ended, and the cluster that granted it.
     lease: Option<(LeaseId, Option<Uuid>)>,
+    /// Whether a pause has revoked that lease. Its cluster is still needed, to notice a replacement.
+    is_revoked: bool,
     status: watch::Sender<RegistrationStatus>,
 }
 
@@ -287,6 +296,8 @@ enum KeyOwnership {
     /// usually comes from a previous instance of the service.
     Unwritten,
     Held,
+    /// A pause has removed the key, or is removing it.
+    Released,
     Superseded,
 }
 
@@ -317,12 +328,14 @@ impl Registrar {
                 Pause::Removed => drop(changes.changed().await),
                 Pause::Requested | Pause::Retrying(_) => {
                     self.status.send_replace(RegistrationStatus::Pending);
+                    self.replace_ownership(KeyOwnership::Held, KeyOwnership::Released);
                     // A write that is still in flight either precedes the revocation, or fails for lack of its lease.
                     let failure = self.revoke_lease().await.err();
                     if let Some(error) = failure.as_ref().filter(|_| !is_failing) {
                         log::warn!("failed to remove key {}, retrying: {error}", self.first_key());
                     }
                     is_failing = failure.is_some();
+                    self.is_revoked = !is_failing;
                     pause.send_modify(|pause| {
                         if *pause != Pause::Off {
                             *pause = failure.map_or(Pause::Removed, Pause::Retrying);
@@ -381,12 +394,17 @@ impl Registrar {
                     write.then.push(Operation::Put(put_with_lease));
                     KeyOwnership::Held
                 }
-                (KeyOwnership::Held | KeyOwnership::Superseded, None) => {
+                (KeyOwnership::Held | KeyOwnership::Released | KeyOwnership::Superseded, None) => {
+                    if *ownership == KeyOwnership::Held {
+                        log::warn!("key {} was deleted or has expired; registering it again", put.key);
+                    }
                     write.conditions.push(Condition::absent(&put.key));
                     write.then.push(Operation::Put(put_with_lease));
                     KeyOwnership::Held
                 }
-                (KeyOwnership::Held | KeyOwnership::Superseded, Some(_)) => KeyOwnership::Superseded,
+                (KeyOwnership::Held | KeyOwnership::Released | KeyOwnership::Superseded, Some(_)) => {
+                    KeyOwnership::Superseded
+                }
             });
         }
 
@@ -405,18 +423,25 @@ impl Registrar {
             // The cluster was replaced. Drop the lease, because its id means nothing in the new cluster. Also write the
             // keys again, because a restore may have brought back outdated values.
             self.lease = None;
-            for (_, ownership) in self.keys.iter_mut().filter(|(_, ownership)| *ownership == KeyOwnership::Held) {
-                *ownership = KeyOwnership::Unwritten;
-            }
+            self.replace_ownership(KeyOwnership::Held, KeyOwnership::Unwritten);
+            self.replace_ownership(KeyOwnership::Released, KeyOwnership::Unwritten);
         }
         if let Some((lease, _)) = self.lease
+            && !self.is_revoked
             && self.client.renew_lease(lease).await?.is_some()
         {
             return Ok(lease);
         }
         let lease = self.client.grant_lease(self.ttl).await?.id;
         self.lease = Some((lease, self.client.cluster_id()));
+        self.is_revoked = false;
         Ok(lease)
+    }
+
+    fn replace_ownership(&mut self, old: KeyOwnership, new: KeyOwnership) {
+        for (_, ownership) in self.keys.iter_mut().filter(|(_, ownership)| *ownership == old) {
+            *ownership = new;
+        }
     }
 
     /// Reads all keys at one revision, and returns them with that revision.
@@ -483,7 +508,8 @@ impl Registrar {
     }
 
     async fn revoke_lease(&self) -> Result<(), Error> {
-        let (Some((lease, _)), Ok(())) = (self.lease, self.check_lease_cluster_not_replaced()) else { return Ok(()) };
+        let live = self.lease.filter(|_| !self.is_revoked);
+        let (Some((lease, _)), Ok(())) = (live, self.check_lease_cluster_not_replaced()) else { return Ok(()) };
         match self.client.revoke_lease(lease).await {
             Err(error) if !matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::ClusterReplaced)) => Err(error),
             Ok(_) | Err(_) => Ok(()),

@@ -9,8 +9,9 @@
 //! Each client puts a key attached to its lease, and the oldest key holds the lock. As a result, clients acquire the
 //! lock in FIFO order, fencing tokens increase, and a release wakes only one client.
 //!
-//! With [a limit](super::lock_limit) of N, the oldest N keys hold the lock. A waiter watches the N keys just ahead of it,
-//! because it cannot acquire the lock before one of them has left. So a release wakes at most N clients.
+//! With [a limit](super::lock_limit) of N, the oldest N keys hold the lock. A waiter cannot acquire the lock
+//! before one of the N keys just ahead of it has left, so its watch of the prefix ignores all other events. A release thus
+//! makes at most N clients read the queue again.
 //!
 //! # Calls that give up
 //!
@@ -28,17 +29,17 @@
 //! lock.
 
 use std::num::NonZeroU64;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::select_all;
 use muster_api::Key;
 use muster_api::lease::lock_prefix;
 use muster_api::txn::Relation;
 use muster_store::model::quota::Owner;
 use muster_store::model::{
-    Author, Compare, Condition, Field, Freshness, Keys, LeaseId, Lifetime, Operation, Origin, PageQuery, Put,
+    Author, Compare, Condition, Field, Freshness, KeyEvent, Keys, LeaseId, Lifetime, Operation, Origin, PageQuery, Put,
     ReadError, Step, Txn, WriteError,
 };
 use tokio::sync::oneshot;
@@ -243,7 +244,7 @@ impl Keyspace {
             // Parse the lease id from the key's name instead of using the lease that the key is attached to. Otherwise
             // a holder that overwrites its key would silently lose the lock.
             queue.extend(page.items.into_iter().filter_map(|(key, found)| {
-                let named = str::from_utf8(&key[prefix.len()..]).ok().and_then(|id| id.parse().ok());
+                let named = str::from_utf8(&key[prefix.len()..]).ok().and_then(parse_lease_in_key);
                 // In etcd, any key under the prefix is a contender, even if its name is not a lease id. Such a key gets
                 // a placeholder id, which no client sees, because etcd's lock calls return only the caller's own lease.
                 let lease = named.or(name.is_etcd.then_some(LeaseId(NonZeroU64::MAX)))?;
@@ -304,7 +305,7 @@ impl<'a> LockWaiter<'a> {
             if own.limit != self.request.limit {
                 return Err(WriteError::ConditionFailed { current: Some(own.modify_revision) });
             }
-            // The key waits for as long as all contenders from here up to its own position stay in the queue.
+            // If the key waits, it does so for as long as all contenders from here up to its own position stay.
             let first_blocker = position.saturating_sub(own.limit.get() as usize);
             if self.holds_behind(&queue[..position]) {
                 // If another call wrote the key last, rewrite the key so that the other call's cleanup cannot delete it.
@@ -315,8 +316,19 @@ impl<'a> LockWaiter<'a> {
             } else if written.is_none() {
                 // Another call with the same lease has queued the key. Take ownership of it, if it still waits.
                 written = self.take_key_ownership(self.build_rewrite_key_txn(&queue[first_blocker..=position])).await?;
-            } else if !self.wait_for_queue_change(&queue[first_blocker..position], revision, until).await? {
-                return Ok(None);
+            } else {
+                // The oldest contender always holds the lock, so this one has a predecessor.
+                let (first, last) = (&queue[first_blocker], &queue[position - 1]);
+                let keys = match first_blocker + 1 == position {
+                    true => Keys::One(Bytes::copy_from_slice(&last.key)),
+                    false => Keys::Prefix(self.request.name.prefix.clone()),
+                };
+                let tokens = first.token..=last.token;
+                // Otherwise every waiter would keep the whole queue in memory.
+                drop(queue);
+                if !self.wait_for_queue_change(keys, tokens, revision, until).await? {
+                    return Ok(None);
+                }
             }
         }
     }
@@ -384,32 +396,34 @@ impl<'a> LockWaiter<'a> {
         Ok(run_conditional_txn(self.keyspace, txn, &self.request.author, self.request.timeout).await?.is_some())
     }
 
-    /// Waits until this call's key changes, or one of `blockers` leaves. Returns false if `until` passes first.
+    /// Waits until this call's key changes, or a contender with one of these tokens leaves. `keys` must include the keys
+    /// of those contenders. Returns false if `until` passes first.
     async fn wait_for_queue_change(
         &self,
-        blockers: &[Contender],
+        keys: Keys,
+        tokens: RangeInclusive<u64>,
         revision: u64,
         until: Instant,
     ) -> Result<bool, ReadError> {
-        let own = self.keyspace.wait_for_key_change(self.key.clone(), revision, until, self.request.timeout);
-        // There is at least one blocker, because the oldest contender always holds the lock.
-        let left = select_all(blockers.iter().map(|blocker| Box::pin(self.wait_for_delete(&blocker.key, revision))));
         tokio::select! {
-            (left, ..) = left => {
+            left = self.wait_for_delete(keys, tokens, revision) => {
                 log::debug!("waking the lock request of lease {}", self.lease);
                 left.map(|()| true)
             }
-            own = own => own,
+            own = self.keyspace.wait_for_key_change(self.key.clone(), revision, until, self.request.timeout) => own,
         }
     }
 
-    /// Waits until `key` is deleted after `revision`, or a compaction has made that unknown. Puts are ignored, because
-    /// each poll of a waiting client rewrites its key.
-    async fn wait_for_delete(&self, key: &Bytes, revision: u64) -> Result<(), ReadError> {
+    /// Waits until a key with one of these create revisions is deleted after `revision`, or a compaction has made that
+    /// unknown. Puts are ignored, because each poll of a waiting client rewrites its key.
+    async fn wait_for_delete(&self, keys: Keys, tokens: RangeInclusive<u64>, revision: u64) -> Result<(), ReadError> {
+        let is_awaited = |event: &Arc<KeyEvent>| {
+            event.current.is_none() && event.previous.as_ref().is_none_or(|old| tokens.contains(&old.create_revision))
+        };
         let deleted = async {
-            let (keys, timeout) = (Keys::One(key.clone()), self.request.timeout);
+            let timeout = self.request.timeout;
             let mut watcher = self.keyspace.watch(keys, Some(revision + 1), Freshness::default(), timeout).await?;
-            while watcher.next_events().await?.iter().all(|event| event.current.is_some()) {}
+            while !watcher.next_events().await?.iter().any(is_awaited) {}
             Ok(())
         };
         match deleted.await {
@@ -465,6 +479,12 @@ async fn run_conditional_txn(
 ) -> Result<Option<u64>, WriteError> {
     let result = keyspace.run_txn(Arc::new(txn), author.into(), timeout).await?;
     Ok((result.path == [true]).then_some(result.revision))
+}
+
+/// Parses the end of a contender's key. Clients of etcd may choose a negative lease id, which has a minus sign there.
+fn parse_lease_in_key(text: &str) -> Option<LeaseId> {
+    let Some(digits) = text.strip_prefix('-') else { return text.parse().ok() };
+    NonZeroU64::new(digits.parse::<LeaseId>().ok()?.0.get().wrapping_neg()).map(LeaseId)
 }
 
 /// Returns the condition that a key has this create revision, where 0 means that the key does not exist.

@@ -1,4 +1,4 @@
-//! The health checks and the drain file of `muster register`. `testing/e2e/programs/discovery.py` tries them behind Traefik.
+//! The health checks and the drain file of `muster register`. `testing/e2e/programs/draining.py` tries them behind Traefik.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::fs;
@@ -64,7 +64,7 @@ async fn the_keys_exist_only_while_all_checks_pass_and_nothing_drains() {
 
     wait_for_log(&command, &format!("the check {http} has not passed yet: status 302 Found")).await;
     wait_for_log(&command, &format!("the check {tcp} has passed")).await;
-    wait_for_log(&command, "/dev/null` has passed").await;
+    wait_for_log(&command, "the check command 1 has passed").await;
     assert_eq!(client.get("s").await.unwrap(), None);
     status.store(200, Ordering::Relaxed);
     assert_eq!(wait_for_value(&client, "s", "here").await.version, 1);
@@ -88,6 +88,11 @@ async fn the_keys_exist_only_while_all_checks_pass_and_nothing_drains() {
     wait_for_log(&command, "exit status: 1, after printing: no").await;
     assert!(!command.run_log().contains('\x1b'));
     fs::remove_file(&sick).unwrap();
+    wait_for_value(&client, "s", "here").await;
+
+    assert!(!command.has_logged("registering it again"));
+    client.delete("s").await.unwrap();
+    wait_for_log(&command, "key s was deleted or has expired; registering it again").await;
     wait_for_value(&client, "s", "here").await;
 
     accepting.abort();

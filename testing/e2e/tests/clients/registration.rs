@@ -103,6 +103,9 @@ async fn a_paused_registration_has_no_keys_and_leaves_them_to_a_successor() {
     assert_eq!(first.status(), RegistrationStatus::Paused);
     cluster.nodes[0].start().await;
     wait_until_absent(&client, "s").await;
+    first.pause().await.unwrap();
+    cluster.nodes[0].kill();
+    first.deregister().await.expect("nothing is left to remove");
 }
 
 #[tokio::test(flavor = "multi_thread")]

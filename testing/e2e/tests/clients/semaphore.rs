@@ -9,7 +9,9 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::connect;
 use muster_e2e::{Cluster, Plan, eventually};
 use muster_etcd_wire::Method;
-use muster_etcd_wire::messages::{CampaignRequest, Done, LockResponse, UnlockRequest};
+use muster_etcd_wire::messages::{
+    CampaignRequest, Done, LeaseGrantRequest, LeaseResponse, LockResponse, UnlockRequest,
+};
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -35,9 +37,9 @@ async fn a_release_wakes_no_more_waiters_than_the_limit() {
         holders.push(client.lock("pool").limit(3).ttl(LONG).await.unwrap());
     }
     let until_waiting = async |waiters: usize| {
-        // A waiter watches its own key, and the three ahead of it.
+        // A waiter watches its own key, and the lock's prefix.
         let watches = async || node.metric::<usize>(&cluster.http, "muster_watches").await;
-        eventually("the waiters' watches", SOON, async || (watches().await? == 4 * waiters).then_some(())).await;
+        eventually("the waiters' watches", SOON, async || (watches().await? == 2 * waiters).then_some(())).await;
     };
     let mut waiters = Vec::new();
     for count in 1..=WAITERS {
@@ -78,7 +80,9 @@ async fn etcds_lock_and_the_command_line_share_a_semaphore() {
     run("lock pool --limit 2 --wait 0s -- true").await.exits(4);
 
     let etcd = connect(cluster.endpoint(0)).await.unwrap();
-    let request = CampaignRequest { name: "_locks/pool".into(), ..Default::default() };
+    // The key of a negative lease id has a minus sign.
+    etcd.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl: 600, id: -42 }).await.unwrap();
+    let request = CampaignRequest { name: "_locks/pool".into(), lease: -42, ..Default::default() };
     let exclusive = etcd.call_unary::<LockResponse>(Method::Lock, &request);
     let (exclusive, ()) = tokio::join!(exclusive, async {
         until_held(&client, 2, 1).await;

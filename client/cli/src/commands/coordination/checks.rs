@@ -5,7 +5,6 @@
 
 use std::io;
 use std::num::NonZeroU32;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -23,6 +22,8 @@ use crate::output;
 
 /// How often the drain file is looked for. A deployment script counts its wait from when it has created the file.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause before asking again whether the keys have been registered or removed.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Health checks and draining", group(ArgGroup::new("any_check").multiple(true)))]
@@ -106,10 +107,13 @@ impl Monitor {
 
     fn changes(&self) -> impl Stream<Item = Change> {
         let checks = &self.checks;
-        let urls = checks.urls.iter().map(Check::Url);
-        let commands = checks.commands.iter().map(Check::Command);
+        let urls = checks.urls.iter().map(|url| Check::Url(url).follow(url.to_string(), checks));
+        // The log numbers the commands instead of quoting them, because they may contain passwords.
+        let numbered = checks.commands.iter().zip(1..);
+        let commands =
+            numbered.map(|(command, number)| Check::Command(command).follow(format!("command {number}"), checks));
         let drain = checks.drain_file.iter().map(|path| follow_drain_file(path, self.is_drained_at_start));
-        stream::select_all(urls.chain(commands).map(|check| check.follow(checks)).chain(drain))
+        stream::select_all(urls.chain(commands).chain(drain))
     }
 }
 
@@ -122,14 +126,20 @@ async fn apply_decisions(mut decisions: watch::Receiver<bool>, registration: &Re
         let apply = async {
             if is_allowed {
                 registration.resume();
-                registration.registered().await.map(|()| "registered the keys")
+                while registration.registered().await.is_err() {
+                    sleep(RETRY_DELAY).await;
+                }
+                log::warn!("registered the keys");
             } else {
-                registration.pause().await.map(|()| "removed the keys")
+                while registration.pause().await.is_err() {
+                    sleep(RETRY_DELAY).await;
+                }
+                log::warn!("removed the keys");
             }
         };
         tokio::select! {
             biased;
-            Ok(done) = apply => log::warn!("{done}"),
+            () = apply => {}
             _ = next.changed() => {}
         }
     }
@@ -143,11 +153,7 @@ enum Check<'a> {
 
 impl<'a> Check<'a> {
     /// Runs the check again and again.
-    fn follow(self, options: &'a Checks) -> BoxStream<'a, Change> {
-        let name = match self {
-            Self::Url(url) => url.to_string(),
-            Self::Command(command) => format!("`{}`", output::escape_bytes(command.script.as_bytes())),
-        };
+    fn follow(self, name: String, options: &'a Checks) -> BoxStream<'a, Change> {
         let results = stream::unfold(Instant::now(), move |start| async move {
             sleep_until(start).await;
             let next_start = Instant::now() + options.check_interval.0;

@@ -18,6 +18,8 @@ class Claim(Enum):
     UNWRITTEN = auto()
     """It has not yet written the key in this cluster. It overwrites any value, which is usually a predecessor's."""
     HELD = auto()
+    RELEASED = auto()
+    """A pause has removed the key, or is removing it."""
     SUPERSEDED = auto()
 
 

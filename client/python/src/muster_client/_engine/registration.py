@@ -54,6 +54,8 @@ class Registrar(Resource):
         self._ttl = ttl
         self._claims = dict.fromkeys(values, Claim.UNWRITTEN)
         self._grant: Grant | None = None
+        # A revoked grant is kept for its cluster id, so that a replacement is noticed.
+        self._is_revoked = False
         self._renewed_at = -math.inf
         self._is_paused = paused
         self._status: Status | None = None
@@ -117,6 +119,7 @@ class Registrar(Resource):
 
     async def _remove_keys(self) -> None:
         """Revokes the lease. A write that is still in flight either precedes that, or fails for lack of its lease."""
+        self._replace_claims({Claim.HELD}, Claim.RELEASED)
         for attempt in itertools.count():
             try:
                 return await self._clean_up(None)
@@ -157,13 +160,17 @@ class Registrar(Resource):
                 return self._grant
         except ClusterReplacedError:
             # A restore may have brought back outdated values, which must be overwritten.
-            self._claims |= {key: Claim.UNWRITTEN for key, claim in self._claims.items() if claim is Claim.HELD}
+            self._replace_claims({Claim.HELD, Claim.RELEASED}, Claim.UNWRITTEN)
         self._grant = None
         if self._status == "registered":
             self._publish("pending")
         self._renewed_at = now()
         self._grant = await self.engine.call_in_background(leases.grant(self._ttl))
+        self._is_revoked = False
         return self._grant
+
+    def _replace_claims(self, old: set[Claim], new: Claim) -> None:
+        self._claims |= {key: new for key, claim in self._claims.items() if claim in old}
 
     async def _renew(self, grant: Grant) -> bool:
         requested_at = now()
@@ -187,6 +194,8 @@ class Registrar(Resource):
         for key, claim in plan.claims.items():
             if claim is Claim.SUPERSEDED and self._claims[key] is not claim:
                 logger.warning("another client has overwritten %s; it is registered again once it is deleted", key)
+            elif self._claims[key] is Claim.HELD and key not in found:
+                logger.warning("%s was deleted or has expired, and is registered again", key)
         self._claims = plan.claims
         self._publish("superseded" if Claim.SUPERSEDED in plan.claims.values() else "registered")
         return read.revision
@@ -214,9 +223,10 @@ class Registrar(Resource):
         self.changed.notify()
 
     async def _clean_up(self, timeout: float | None) -> None:
-        if self._grant:
+        if self._grant and not self._is_revoked:
             with contextlib.suppress(NotFoundError, ClusterReplacedError):
                 await self.engine.call(leases.revoke(self._grant, timeout))
+            self._is_revoked = True
 
 
 def open_registration(
