@@ -1,7 +1,8 @@
 //! The dashboard of real clusters in a real browser, and web pages of other sites.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
-use muster_client::RingContext;
+use muster_api::versions::RuleRequest;
+use muster_client::{Operation, RingContext};
 use muster_e2e::browser::Browser;
 use muster_e2e::cli::muster;
 use muster_e2e::{Cluster, Plan};
@@ -224,12 +225,109 @@ async fn a_user_sees_only_the_permitted_keys_in_each_view() {
     browser.shows("p", "Watching");
     muster(&["-e", &node.url(""), "-u", "root:secret", "put", "a/k", "fresh"]).await.exits(0);
     browser.shows("td", "fresh");
-    for (view, text) in [("Keys", "You may read only"), ("Usage", "Total"), ("Leases", "Waiting")] {
+    for (view, text) in [("Keys", "Your keys"), ("Usage", "Total"), ("Leases", "Waiting")] {
         browser.click(view);
         browser.shows("table", text);
         browser.until("!/Loading|hidden/.test(document.body.innerText)");
         browser.fits(view, "td");
     }
+}
+
+const HOSTILE: &str = "<img src=x onerror=alert(1)>\u{202e}&%41+";
+
+fn buttons(browser: &mut Browser) -> serde_json::Value {
+    browser.evaluate("[...document.querySelectorAll('main button')].map(it => it.innerText).join()")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn recent_changes_are_explained_and_reverted_beyond_the_history() {
+    let cluster = Cluster::start_empty().await;
+    let (client, node) = (cluster.client(), &cluster.nodes[0]);
+    client.admin().set_version_rule(&RuleRequest::new("a/", 5)).await.unwrap();
+    let odd = [b"a/\xff", HOSTILE.as_bytes()].concat();
+    client.put(odd.clone(), [255, 0]).content_type("image/png").await.unwrap();
+    client.put("a/limits", r#"{"max":1,"min":0}"#).message(&"long".repeat(50)).await.unwrap();
+    let txn =
+        client.txn().then(Operation::put("a/limits", r#"{"max":2,"min":0}"#)).then(Operation::delete(odd.clone()));
+    txn.then(Operation::put("a/new", HOSTILE)).message(HOSTILE).await.unwrap();
+    let lock = cluster.http.post(node.url("/locks/busy"), &json!({"ttl": "1h"})).ok().await;
+    client.admin().compact(lock.json::<serde_json::Value>()["token"].as_u64().unwrap()).await.unwrap();
+    client.put("a/session", "").ttl(std::time::Duration::from_secs(600)).await.unwrap();
+
+    let mut browser = Browser::start();
+    browser.open(&node.url("/#/changes"));
+    browser.shows("#identity", "no login");
+    browser.shows(".message", r"<img src=x onerror=alert(1)>\u{202e}&%41+");
+    browser.shows("del", r#""max": 1"#);
+    browser.shows("small", "only the keys that have kept versions");
+    browser.shows("small", "of keys with a lease or a TTL");
+    browser.fits("changes", ".revision");
+    assert_eq!(browser.evaluate("document.querySelector('main img, nav a[href$=ring]:not([hidden])') === null"), true);
+    assert_eq!(buttons(&mut browser), "Show,Revert,Revert,Revert");
+
+    browser.confirms = true;
+    browser.evaluate("[...document.querySelectorAll('.danger')][1].click()");
+    browser.shows("p", "a key has been written again");
+    browser.click("Revert");
+    browser.shows(".message", "Revert revision");
+    assert!(browser.questions.len() == 2 && browser.questions[1].contains("these 3 keys"), "{:?}", browser.questions);
+    let restored = client.get(odd).await.unwrap().unwrap();
+    assert_eq!((&restored.value[..], restored.content_type.as_deref()), (&[255, 0][..], Some("image/png")));
+    assert_eq!(client.get("a/new").await.unwrap(), None);
+    assert!(browser.questions[1].contains("only the keys that have kept versions"));
+    // Once a key has lost its versions, the rest of its transaction cannot be reverted either.
+    client.admin().purge_versions("a/new").await.unwrap();
+    browser.shows("small", "only the keys that have kept versions");
+    browser.evaluate("[...document.querySelectorAll('.danger')][1].click()");
+    browser.shows("p", r#"Nothing was changed: the state of "a/new""#);
+    browser.click("Show keys with a lease or a TTL");
+    browser.shows(".revision", "a/session");
+
+    browser.click("a/limits");
+    browser.click("Edit");
+    type_into(&mut browser, "input", "für heute");
+    browser.click("Save");
+    browser.shows("td", "für heute");
+    browser.fits("messages", "pre");
+    browser.click("Usage");
+    browser.shows("th", "Kept versions");
+    browser.fits("usage", "td");
+    client.ring().put("k", "v").await.unwrap();
+    browser.shows("nav a:not([hidden])", "Ring");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn a_user_is_offered_only_the_permitted_actions() {
+    let cluster = Cluster::start_empty().await;
+    let (client, node) = (cluster.client(), &cluster.nodes[0]);
+    for key in ["hidden", "a/own/k", "a/k"] {
+        client.put(key, HOSTILE).await.unwrap();
+    }
+    add_reader(&cluster).await;
+    let mut browser = Browser::start();
+    browser.open(&node.url("/#/changes").replace("://", "://ann:secret@"));
+    browser.shows("#identity", "user ann, read-only");
+    browser.shows("small", "only the keys that you may read");
+    browser.until("!/hidden/.test(document.body.innerText)");
+    browser.fits("read-only", ".revision");
+    assert_eq!(buttons(&mut browser), "Show");
+    browser.click("a/k");
+    browser.shows("h2", "History");
+    assert_eq!(buttons(&mut browser), "");
+    browser.click("a/");
+    browser.shows("td", "own/");
+    assert_eq!(buttons(&mut browser), "List,Deleted keys,Search");
+
+    muster(&["-e", &node.url(""), "-u", "root:secret", "role", "allow", "r", "write", "--prefix", "a/own/"])
+        .await
+        .exits(0);
+    browser.until("!/read-only/.test(document.body.innerText)");
+    browser.click("Changes");
+    browser.shows("small", "only the keys that you may read");
+    browser.shows(".revision:has(button)", "a/own/k");
+    assert_eq!(buttons(&mut browser), "Show,Revert");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,9 +5,11 @@
 
 import { setChildren } from "./lib/dom.js";
 import { pollHealth } from "./lib/health.js";
+import { refreshIdentity } from "./lib/identity.js";
 import { parseQuery } from "./lib/navigation.js";
+import { changesView } from "./views/changes.js";
 import { eventsView } from "./views/events.js";
-import { showHealthInHeader } from "./views/header.js";
+import { showHealthInHeader, showIdentityInHeader } from "./views/header.js";
 import { keyView } from "./views/key.js";
 import { keysView } from "./views/keys.js";
 import { leasesView } from "./views/leases.js";
@@ -27,6 +29,7 @@ const ROUTES = {
   "#/key": { view: keyView, tab: "#/keys" },
   "#/search": { view: searchView, tab: "#/keys" },
   "#/deleted": { view: deletedView, tab: "#/keys" },
+  "#/changes": { view: changesView, tab: "#/changes" },
   "#/watch": { view: watchView, tab: "#/watch" },
   "#/events": { view: eventsView, tab: "#/events" },
   "#/usage": { view: usageView, tab: "#/usage" },
@@ -48,7 +51,10 @@ function showView() {
   setChildren(document.querySelector("main"), view(parseQuery(query), viewController.signal));
 }
 
-addEventListener("hashchange", showView);
-showView();
 showHealthInHeader();
 pollHealth();
+// The views offer only the actions that this user may take.
+await refreshIdentity();
+showIdentityInHeader();
+addEventListener("hashchange", showView);
+showView();

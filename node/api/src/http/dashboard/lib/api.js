@@ -9,10 +9,9 @@ let clusterId = null;
 
 /** An error response, as opposed to a network error or a timeout. */
 export class ApiError extends Error {
-  constructor(status, { message, oldest_revision }) {
+  constructor(status, { message }) {
     super(message);
     this.status = status;
-    this.oldestRevision = oldest_revision;
   }
 }
 
@@ -27,7 +26,7 @@ export async function request(path, options) {
     });
   }
   // The dashboard matters most during an outage, so it reads the node's own copy, and says if that may be stale.
-  if (!options?.method && /^\/(kv|history|watch)\b/.test(path)) {
+  if (!options?.method && /^\/(kv|history|versions|watch)\b/.test(path)) {
     path += `${path.includes("?") ? "&" : "?"}consistency=local`;
   }
   // With this header, the node notices if a proxy has turned the path into that of another key, or dropped the query.
@@ -43,8 +42,9 @@ export async function request(path, options) {
     document.getElementById("stale").hidden = response.headers.has("Muster-Leader");
   }
   if (!response.ok) {
-    const body = await response.json();
-    throw new ApiError(response.status, body.error);
+    // The errors of a proxy, such as `muster dashboard`, are not JSON.
+    const isJson = response.headers.get("Content-Type")?.includes("json");
+    throw new ApiError(response.status, isJson ? (await response.json()).error : { message: await response.text() });
   }
   return response;
 }

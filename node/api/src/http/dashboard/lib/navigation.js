@@ -3,6 +3,7 @@
 import { withQuery } from "./api.js";
 import { encodeUtf8, printable } from "./bytes.js";
 import { element, paragraph } from "./dom.js";
+import { isRingUsed } from "./identity.js";
 
 export function viewUrl(view, parameters) {
   return withQuery(`#/${view}`, parameters);
@@ -50,21 +51,21 @@ export function dashboardLink(address) {
   return element("a", { href: `${location.protocol}//${address}/` }, address);
 }
 
-/** Returns a form that opens a view for another prefix. If `keyspace` is set, the user can change that too. */
-export function prefixForm(view, { keyspace, prefix }, submitText) {
+/** Returns a form that opens a view for another prefix. With a `keyspace`, the user can choose the ring if it is used. */
+export function prefixForm(view, { keyspace, prefix, ...others }, submitText) {
   const input = element("input", {
     value: printable(prefix),
     placeholder: "prefix",
     ariaLabel: "Prefix",
     autocapitalize: "off",
   });
-  const select = keyspace ? keyspaceSelect(keyspace) : null;
+  const select = keyspace === "ring" || (keyspace && isRingUsed()) ? keyspaceSelect(keyspace) : null;
   const submit = element("button", { className: "primary" }, submitText);
   const form = element("form", { className: "tools" }, select, input, submit);
   select?.addEventListener("change", () => form.requestSubmit());
   form.addEventListener("submit", (event) => {
     event.preventDefault();
-    navigate(view, { keyspace: select?.value, prefix: encodeUtf8(input.value) });
+    navigate(view, { keyspace: select?.value, prefix: encodeUtf8(input.value), ...others });
   });
   return form;
 }

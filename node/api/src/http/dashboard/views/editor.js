@@ -1,9 +1,10 @@
-// Shows one version of a key, with buttons to edit and delete the key.
+// Shows one version of a key, with buttons to edit and delete the key if the user may write it.
 
 import { percentEncode, request, withQuery } from "../lib/api.js";
-import { decodeUtf8, printable, toUint8Array } from "../lib/bytes.js";
+import { decodeUtf8, encodeUtf8, printable, toUint8Array } from "../lib/bytes.js";
 import { button, div, element, errorMessage, setChildren, small } from "../lib/dom.js";
 import { formatDuration, formatSize } from "../lib/format.js";
+import { mayWrite } from "../lib/identity.js";
 import { navigate, reloadView } from "../lib/navigation.js";
 import { formatValue } from "../lib/value.js";
 
@@ -11,6 +12,7 @@ import { formatValue } from "../lib/value.js";
  * `target` is `{keyspace, key, exists, headers, expiry}`. `headers` are sent with every write, and `expiry()` returns the
  * parameters with which a write keeps the key's lease or TTL. `version` is a history event or a ring sibling, or
  * undefined if the key has neither. In the ring, `target.otherSiblings` has the remaining concurrent values.
+ * `target.isKept` says whether a rule keeps the messages of its writes.
  */
 export function keyEditor(target, version) {
   const hasValue = typeof version?.value === "string";
@@ -19,7 +21,8 @@ export function keyEditor(target, version) {
   const edit = () => showEditForm(target, version, content, errorArea);
   const editButton = button(hasValue ? "Edit" : "Create", edit, "primary");
   const deleteButton = target.exists && button("Delete", () => confirmAndDelete(target, errorArea), "danger");
-  setChildren(content, hasValue && element("pre", {}, formatValue(version)), div("tools", editButton, deleteButton));
+  const tools = mayWrite(target.keyspace, target.key) && div("tools", editButton, deleteButton);
+  setChildren(content, hasValue && element("pre", {}, formatValue(version)), tools);
   return [small(hasValue ? describeVersion(target, version) : "This key does not exist."), content, errorArea];
 }
 
@@ -63,15 +66,19 @@ function showEditForm(target, version, content, errorArea) {
     spellcheck: false,
   });
 
+  const label = "Why? The history will show this";
+  const reason = target.isKept && element("input", { placeholder: label, ariaLabel: label, maxLength: 200 });
+
   const save = () => {
     const problem = !readOnly && shouldBeJson(target.key, version, text) && jsonError(input.value);
     if (!problem || confirm(`This is not valid JSON: ${problem}\n\nSave it anyway?`)) {
-      saveValue(target, version, readOnly ? toUint8Array(bytes) : new TextEncoder().encode(input.value), errorArea);
+      const body = readOnly ? toUint8Array(bytes) : new TextEncoder().encode(input.value);
+      saveValue(target, version, body, errorArea, reason && encodeUtf8(reason.value));
     }
   };
   // The ring has no history, so the concurrent values that a write replaces are lost.
   const saveButton = button("Save", save, target.otherSiblings?.length > 0 ? "danger" : "primary");
-  setChildren(content, input, div("tools", saveButton, button("Cancel", reloadView)));
+  setChildren(content, input, div("tools", reason, saveButton, button("Cancel", reloadView)));
   input.focus();
 }
 
@@ -89,12 +96,12 @@ function jsonError(text) {
   }
 }
 
-function saveValue(target, version, body, errorArea) {
+function saveValue(target, version, body, errorArea, message) {
   const headers = { ...target.headers };
   if (version?.content_type) {
     headers["Content-Type"] = version.content_type;
   }
-  writeKey(target, { method: "PUT", headers, body }, errorArea, target.expiry());
+  writeKey(target, { method: "PUT", headers, body }, errorArea, { ...target.expiry(), message });
 }
 
 function confirmAndDelete(target, errorArea) {

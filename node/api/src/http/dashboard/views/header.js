@@ -1,9 +1,11 @@
-// The cluster's name and the health verdict above every view, and the notice that appears when this node stops responding.
+// The cluster's name, the user and the health verdict above every view, and the notice that appears when this node stops
+// responding.
 
 import { ApiError } from "../lib/api.js";
-import { updateChildren } from "../lib/dom.js";
+import { element, small, updateChildren } from "../lib/dom.js";
 import { formatCount } from "../lib/format.js";
 import { onHealth } from "../lib/health.js";
+import { identity, isRingUsed, refreshIdentity } from "../lib/identity.js";
 import { dashboardLink } from "../lib/navigation.js";
 
 export function showHealthInHeader() {
@@ -13,10 +15,6 @@ export function showHealthInHeader() {
     const { tone, text } = error ? { tone: "critical", text: "Health unknown" } : verdictOf(health);
     verdict.className = tone;
     verdict.textContent = text;
-    if (health) {
-      // The default name would only repeat the title.
-      document.getElementById("cluster").textContent = health.cluster === "muster" ? "" : health.cluster;
-    }
     document.title = `${text} - ${health?.cluster ?? "Muster"}`;
 
     notice.hidden = !error;
@@ -25,6 +23,33 @@ export function showHealthInHeader() {
       updateChildren(notice, describeFailedPoll(health, error));
     }
   });
+}
+
+export function showIdentityInHeader() {
+  let clusterId = null;
+  const show = () => {
+    document.querySelector('nav a[href="#/ring"]').hidden = !isRingUsed();
+    if (identity) {
+      // Many clusters have the default name, and then only the id tells them apart.
+      const name = element("b", {}, identity.cluster_name);
+      const id = clusterId && element("span", { className: "note", title: clusterId }, ` ${clusterId.slice(0, 8)}`);
+      updateChildren(document.getElementById("identity"), name, id, small(describeUser(identity)));
+    }
+  };
+  show();
+  onHealth(async (health) => {
+    clusterId = health?.statuses.find((status) => status.id === health.local)?.cluster_id;
+    await refreshIdentity();
+    show();
+  });
+}
+
+function describeUser({ user, root, operator, permissions }) {
+  if (user === null) {
+    return "no login";
+  }
+  const isReadOnly = !root && permissions.every((permission) => permission.access === "read");
+  return `user ${user}${operator ? ", operator" : ""}${isReadOnly ? ", read-only" : ""}`;
 }
 
 function verdictOf(health) {

@@ -2,7 +2,9 @@
 
 import { percentEncode, requestJson, withQuery } from "../lib/api.js";
 import { previewValue } from "../lib/bytes.js";
-import { loadOnce, paragraph, section, span, table } from "../lib/dom.js";
+import { div, loadOnce, paragraph, section, span, table } from "../lib/dom.js";
+import { isAnyKept } from "../lib/history.js";
+import { mayWrite } from "../lib/identity.js";
 import { breadcrumbs, link } from "../lib/navigation.js";
 import { renderDiff } from "../lib/value.js";
 import { keyEditor, restoreButton } from "./editor.js";
@@ -17,7 +19,11 @@ export function keyView({ keyspace = "kv", key = "", revision }) {
 
 /** Shows a key as of a revision, or its latest version if `revision` is undefined. */
 async function loadKvKey(key, revision) {
-  const history = await requestHistory(key, { revision, limit: HISTORY_PAGE_SIZE });
+  const isWritable = mayWrite("kv", key);
+  const [history, isKept] = await Promise.all([
+    requestHistory(key, { revision, limit: HISTORY_PAGE_SIZE }),
+    isWritable && isAnyKept([key]),
+  ]);
   const [shown, previous] = history.events;
   let latest = shown;
   if (revision) {
@@ -28,16 +34,17 @@ async function loadKvKey(key, revision) {
   // Make writes conditional, so that they fail if another client changes the key after this read.
   const exists = latest?.type === "put";
   const headers = exists ? { "If-Match": `"${latest.modify_revision}"` } : { "If-None-Match": "*" };
-  const target = { keyspace: "kv", key, headers, exists, expiry: () => ({ keep_ttl: Boolean(latest?.lease) }) };
+  const expiry = () => ({ keep_ttl: Boolean(latest?.lease) });
+  const target = { keyspace: "kv", key, headers, exists, expiry, isKept };
   const editor = keyEditor(target, shown);
   if (!shown) {
     return section("", editor);
   }
 
   const isOld = shown.modify_revision !== latest?.modify_revision;
-  const notice =
-    isOld && paragraph("This is not ", link("the latest version", "key", { key }), ". Saving it restores it.");
-  const mayRestore = !isOld && !exists && previous?.type === "put";
+  const advice = isWritable && " Saving it restores it.";
+  const notice = isOld && paragraph("This is not ", link("the latest version", "key", { key }), ".", advice);
+  const mayRestore = isWritable && !isOld && !exists && previous?.type === "put";
   return [
     section(`Revision ${shown.modify_revision}`, notice, editor, mayRestore && restoreButton(target, previous)),
     previous && section(`Changes since revision ${previous.modify_revision}`, renderDiff(previous, shown)),
@@ -50,14 +57,17 @@ function requestHistory(key, query) {
 }
 
 function historySection(key, { events, next }) {
+  const hasMessages = events.some((event) => event.message);
   const rows = events.map((event) => [
     link(String(event.modify_revision), "key", { key, revision: event.modify_revision }),
     event.time && new Date(event.time).toLocaleString(),
     event.author,
     event.type === "put" ? span("preview", previewValue(event.value)) : span("critical", "deleted"),
+    ...(hasMessages ? [event.message] : []),
   ]);
   const older = next && link("Older changes", "key", { key, revision: next });
-  return section("History", table(["Revision", "Time", "Author", "Value"], rows), older);
+  const headings = ["Revision", "Time", "Author", "Value", hasMessages && "Message"].filter(Boolean);
+  return section("History", div("history", table(headings, rows)), older);
 }
 
 async function loadRingKey(key) {

@@ -16,6 +16,7 @@ import {
   table,
 } from "../lib/dom.js";
 import { formatCount, formatNumber, formatSize } from "../lib/format.js";
+import { mayWriteUnder, permissionsIn } from "../lib/identity.js";
 import { breadcrumbs, keyLink, link, navigate, prefixForm } from "../lib/navigation.js";
 
 const PAGE_SIZE = 100;
@@ -29,7 +30,9 @@ const MAX_USAGE_GROUPS = 500;
 
 export function keysView({ keyspace = "kv", prefix = "", after = "" }, signal) {
   const form = prefixForm("keys", { keyspace, prefix }, "List");
-  form.append(button("New key", () => promptForNewKey(keyspace, prefix)));
+  if (mayWriteUnder(keyspace, prefix)) {
+    form.append(button("New key", () => promptForNewKey(keyspace, prefix)));
+  }
   if (keyspace === "kv") {
     form.append(button("Deleted keys", () => navigate("deleted", { prefix })));
   }
@@ -61,7 +64,7 @@ async function loadListing(keyspace, prefix, after, signal) {
     page = await (keyspace === "ring" ? listRingEntries(prefix, after) : listEntries(prefix, after));
   } catch (error) {
     if (error.status === 403) {
-      return loadReadPermissions(keyspace);
+      return renderPermissions(keyspace);
     }
     throw error;
   }
@@ -192,16 +195,16 @@ async function fillInSizes(keyspace, prefix, rows, summary, signal) {
   setChildren(summary, small(`${formatCount(total.keys, "key")}, ${formatSize(total.bytes)} of names and values`));
 }
 
-/** Lists what the user may read, for a user who may not list the requested prefix. */
-async function loadReadPermissions(keyspace) {
-  const { roles } = await requestJson("/users");
-  const rows = [];
-  for (const permission of Object.values(roles).flat()) {
-    if (permission.keyspace === keyspace && permission.access !== "write") {
-      rows.push([describePermittedKeys(keyspace, permission.keys)]);
-    }
-  }
-  return table(["You may read only"], rows, "You do not have permission to read any keys in this keyspace.");
+/** Lists what the user may do, for a user who may not list the requested prefix. */
+function renderPermissions(keyspace) {
+  const rows = permissionsIn(keyspace).map(({ keys, access }) => [
+    describePermittedKeys(keyspace, keys),
+    access === "readwrite" ? "read and write" : access,
+  ]);
+  return [
+    small("You may not list all keys here."),
+    table(["Your keys", "You may"], rows, "You have no permission for any keys in this keyspace."),
+  ];
 }
 
 function describePermittedKeys(keyspace, keys) {
@@ -212,5 +215,5 @@ function describePermittedKeys(keyspace, keys) {
     return keyLink(parseKey(keys.key), keyspace);
   }
   const prefix = parseKey(keys.prefix);
-  return link(printable(prefix), "keys", { keyspace, prefix });
+  return link(printable(prefix) || "all keys", "keys", { keyspace, prefix });
 }

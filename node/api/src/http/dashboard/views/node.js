@@ -106,9 +106,8 @@ function replicationSection(status) {
 }
 
 function diskSection(disk) {
-  const sizes = ["log", "state", "history", "ring", "free"].map((part) =>
-    stat(formatSize(disk[`${part}_bytes`]), part),
-  );
+  const parts = ["log", "state", "history", disk.ring_bytes > 0 && "ring", "free"].filter(Boolean);
+  const sizes = parts.map((part) => stat(formatSize(disk[`${part}_bytes`]), part));
   return section("Disk", div("stats", sizes, stat(formatLatency(disk.sync_ms_p50), "median fsync")));
 }
 

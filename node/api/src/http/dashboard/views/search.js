@@ -2,14 +2,16 @@
 //
 // The API has an index for neither, so both views scan, and show their results as they arrive.
 
-import { requestJson, withQuery } from "../lib/api.js";
 import { decodeUtf8, parseKey, previewValue } from "../lib/bytes.js";
 import { div, errorMessage, section, setChildren, small, span, table } from "../lib/dom.js";
 import { formatCount } from "../lib/format.js";
+import { readChanges } from "../lib/history.js";
 import { breadcrumbs, keyLink } from "../lib/navigation.js";
 import { listKeys, searchForm, valuePreview } from "./keys.js";
 
 const MAX_RESULTS = 100;
+/** The search for deleted keys has to remember each key that it has passed. */
+const MAX_SEEN_KEYS = 100_000;
 const KEYS_PER_REQUEST = 1000;
 
 export function searchView({ keyspace = "kv", prefix = "", text = "" }, signal) {
@@ -18,7 +20,8 @@ export function searchView({ keyspace = "kv", prefix = "", text = "" }, signal) 
 }
 
 export function deletedView({ prefix = "" }, signal) {
-  const results = showProgress(["Name", "Deleted at revision", "Last value"], findDeletedKeys(prefix), signal);
+  const headings = ["Name", "Deleted at revision", "By", "Last value"];
+  const results = showProgress(headings, findDeletedKeys(prefix, signal), signal);
   return section("Deleted keys", breadcrumbs("keys", "kv", prefix), results);
 }
 
@@ -59,37 +62,24 @@ async function* findKeys(keyspace, prefix, text, signal) {
   }
 }
 
-/** Replays the history of the prefix, and remembers the keys whose last change is a delete. */
-async function* findDeletedKeys(prefix) {
-  const { revision: latest } = await requestJson(withQuery("/kv", { prefix, keys_only: true, limit: 1 }));
-  const deleted = new Map();
-  let from = 1;
-  do {
-    const { events, next } = await pollHistory(prefix, from);
-    from = next;
-    for (const event of events) {
-      const key = parseKey(event.key);
-      deleted.delete(key);
-      if (event.type === "delete") {
-        deleted.set(key, [String(event.modify_revision), span("preview", previewValue(event.previous?.value))]);
+/** Goes back through the history and the kept versions of the prefix, for the keys whose last change is a delete. */
+async function* findDeletedKeys(prefix, signal) {
+  const seen = new Set();
+  const rows = [];
+  for await (const { events } of readChanges({ prefix }, signal)) {
+    for (const { type, key, modify_revision: revision, author, previous } of events) {
+      if (type === "delete" && !seen.has(key)) {
+        if (rows.length === MAX_RESULTS) {
+          return yield { rows, status: `These are the ${MAX_RESULTS} most recent. Choose a longer prefix for others.` };
+        }
+        rows.push([keyLink(key, "kv"), String(revision), author, span("preview", previewValue(previous?.value))]);
       }
-      if (deleted.size > MAX_RESULTS) {
-        deleted.delete(deleted.keys().next().value);
-      }
+      seen.add(key);
     }
-    const rows = [...deleted].reverse().map(([key, cells]) => [keyLink(key, "kv"), ...cells]);
-    const found = rows.length > 0 ? "Most recent first. Open a key to restore it." : "The history has no deleted keys here.";
-    yield { rows, status: from > latest ? found : `Searching, at revision ${from} of ${latest} …` };
-  } while (from <= latest);
-}
-
-async function pollHistory(prefix, from) {
-  try {
-    return await requestJson(withQuery("/watch", { prefix, start_revision: from, previous: true, wait: "100ms" }));
-  } catch (error) {
-    if (error.oldestRevision > from) {
-      return { events: [], next: error.oldestRevision };
+    if (seen.size > MAX_SEEN_KEYS) {
+      return yield { rows, status: "Too many keys have changed here. Choose a longer prefix to search further back." };
     }
-    throw error;
+    yield { rows, status: "Searching …" };
   }
+  yield { rows, status: rows.length > 0 ? "Most recent first." : "The history has no deleted keys here." };
 }

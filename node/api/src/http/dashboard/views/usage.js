@@ -2,8 +2,9 @@
 
 import { requestJson, withQuery } from "../lib/api.js";
 import { parseKey, printable } from "../lib/bytes.js";
-import { loadEvery, loadOnce, meter, section, span, table } from "../lib/dom.js";
+import { div, errorMessage, loadEvery, loadOnce, meter, section, setChildren, small, span, table } from "../lib/dom.js";
 import { formatNumber, formatSize } from "../lib/format.js";
+import { isRingUsed } from "../lib/identity.js";
 import { breadcrumbs, keyLink, link, prefixForm } from "../lib/navigation.js";
 
 const MAX_ROWS = 20;
@@ -18,29 +19,49 @@ export function usageView({ keyspace = "kv", prefix = "" }, signal) {
   ];
 }
 
-async function loadSizes(keyspace, parent, signal) {
-  const { groups, total } = await requestJson(withQuery("/usage", { keyspace, prefix: parent }), { signal });
+/** Shows the current values first, because the node has to scan its whole history for the other sizes. */
+async function loadSizes(keyspace, prefix, signal) {
+  const load = async (history) => {
+    const usage = await requestJson(withQuery("/usage", { keyspace, prefix, history }), { signal });
+    return renderSizes(keyspace, prefix, usage, history);
+  };
+  const current = await load(false);
+  if (keyspace === "ring") {
+    return current;
+  }
+  const area = div("", current, small("Counting the kept versions and the history …"));
+  load(true).then(
+    (complete) => setChildren(area, complete),
+    (error) => setChildren(area, current, errorMessage(`Could not count the history: ${error.message}`)),
+  );
+  return area;
+}
+
+function renderSizes(keyspace, parent, { groups, total }, history) {
+  const sizesOf = (it) => (history ? [it.bytes, it.kept_bytes ?? 0, it.history_bytes ?? 0] : [it.bytes]);
+  const sumOf = (it) => sizesOf(it).reduce((sum, size) => sum + size);
   const rows = [];
   for (const group of groups.slice(0, MAX_ROWS)) {
     const prefix = parseKey(group.prefix);
     const isDirectory = prefix.endsWith("/") && prefix !== parent;
     const name = isDirectory ? link(printable(prefix), "usage", { keyspace, prefix }) : keyLink(prefix, keyspace);
-    rows.push([name, formatNumber(group.keys), formatSize(group.bytes), meter(group.bytes, total.bytes)]);
+    rows.push([name, formatNumber(group.keys), ...sizesOf(group).map(formatSize), meter(sumOf(group), sumOf(total))]);
   }
   const totalLabel = groups.length > MAX_ROWS ? "Total, including smaller prefixes" : "Total";
-  rows.push([totalLabel, formatNumber(total.keys), formatSize(total.bytes), ""]);
-  return table(["Prefix", "Keys", "Size", "Share"], rows);
+  rows.push([totalLabel, formatNumber(total.keys), ...sizesOf(total).map(formatSize), ""]);
+  return table(["Prefix", "Keys", "Size", ...(history ? ["Kept versions", "History"] : []), "Share"], rows);
 }
 
 async function loadTraffic() {
-  const { prefixes, clients, silent } = await requestJson("/cluster/traffic");
-  const byPrefix = rateTable(["Prefix", "Keyspace"], prefixes, (row) => [
+  const { prefixes, clients, silent, only_user: onlyUser } = await requestJson("/cluster/traffic");
+  const byPrefix = rateTable(isRingUsed() ? ["Prefix", "Keyspace"] : ["Prefix"], prefixes, (row) => [
     printable(parseKey(row.prefix)) || "(others)",
-    row.keyspace,
+    ...(isRingUsed() ? [row.keyspace] : []),
   ]);
   const byClient = rateTable(["Address", "User"], clients, (row) => [row.address ?? "(others)", row.user]);
   const warning = silent.length > 0 && span("warning", `These nodes did not respond: ${silent.join(", ")}`);
-  return [section("Requests by prefix", byPrefix, warning), section("Requests by client", byClient)];
+  const hint = onlyUser && small(`These are only the requests of ${onlyUser}. Root and operators see all.`);
+  return [section("Requests by prefix", hint, byPrefix, warning), section("Requests by client", byClient)];
 }
 
 function rateTable(labelHeadings, rows, labelsOf) {

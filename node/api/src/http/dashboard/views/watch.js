@@ -31,7 +31,7 @@ class Watch {
 
   constructor(prefix) {
     // After a network error, EventSource reconnects and resumes from the last event by itself.
-    this.#source = new EventSource(location.origin + withQuery("/watch", { prefix }));
+    this.#source = new EventSource(location.origin + withQuery("/watch", { prefix, authors: true }));
     this.#source.addEventListener("open", () => {
       this.#reason = null;
       this.#showStatus("good", "Watching");
@@ -94,9 +94,11 @@ class Watch {
 function renderEvents(events) {
   const rows = events.map((event) => [
     String(event.modify_revision),
+    event.time && new Date(event.time).toLocaleTimeString(),
+    event.author,
     event.expired ? "delete (expired)" : event.type,
     keyLink(parseKey(event.key)),
     span("preview", event.value),
   ]);
-  return table(["Revision", "Change", "Key", "Value"], rows, "No key has changed yet.");
+  return table(["Revision", "Time", "Author", "Change", "Key", "Value"], rows, "No key has changed yet.");
 }
