@@ -75,7 +75,7 @@ class _Event:
     Attributes:
         key: The key.
         revision: The revision of the change. The changes of one transaction share a revision.
-        previous: The key before the change, if it existed and the watch has `previous=True`.
+        previous: The key before the change, if it existed, is not compacted, and the watch has `previous=True`.
         time: When the leader accepted the write. `history` and a watch with `authors=True` fill it in, if it is known.
         author: Who made the change: a user's name, `(anonymous)` or `(lease expired)`. It is filled in like `time`.
         message: Why the change was made. It is filled in like `time`, if a rule keeps the versions of the key.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use reqwest::Method;
 use reqwest::header::{HeaderName, HeaderValue};
+use tokio::time::Instant;
 
 use crate::api::Outcome;
 use crate::http::client::Client;
@@ -34,7 +35,7 @@ impl std::fmt::Debug for RawResponse {
 
 impl Client {
     /// Sends any HTTP request to one node with this client's credentials, and returns its response whatever the status.
-    /// `target` is the path with the query. If a node does not respond, the request goes to the next one, unless it is
+    /// `target` is the path with the query. If the connection to a node fails, the request goes to the next one, unless it is
     /// a write that may have been applied.
     ///
     /// The node takes the request for this client's own, and so does not protect it against DNS rebinding. A proxy that
@@ -42,7 +43,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Invalid`] for a malformed method, target or header, and [`Error::NoResponse`] if no node
-    /// begins its response within the client's timeout.
+    /// can be reached, or a node does not begin its response within the client's timeout.
     pub async fn forward(
         &self,
         method: &str,
@@ -63,10 +64,13 @@ impl Client {
             let name = HeaderName::try_from(name).map_err(|_| invalid("header"))?;
             request.headers.append(name, HeaderValue::try_from(value).map_err(|_| invalid("header"))?);
         }
-        let mut attempts = 1;
+        let (started, mut attempts) = (Instant::now(), 1);
         let response = loop {
             match self.send_once(&request).await {
-                Err(Error::NoResponse { outcome: Outcome::NotApplied, .. }) if attempts < self.endpoints().len() => {
+                // A node that has used up the timeout may only be slow, and the others would repeat its work.
+                Err(Error::NoResponse { outcome: Outcome::NotApplied, .. })
+                    if attempts < self.endpoints().len() && started.elapsed() < self.shared.settings.timeout =>
+                {
                     attempts += 1;
                 }
                 response => break response?,

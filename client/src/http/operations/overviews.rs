@@ -27,6 +27,15 @@ impl Admin<'_> {
             .await
     }
 
+    /// Like [`Self::usage`] for `/kv`, and also counts the kept versions and the history. The node scans those too.
+    ///
+    /// # Errors
+    /// Also [`ErrorCode::BadRequest`] from a node of release 5.0.
+    pub async fn usage_with_history(self, prefix: &Key, depth: usize) -> Result<Usage, Error> {
+        let target = RequestTarget::new("/usage").with_query_bytes("prefix", Some(prefix)).with_query("depth", depth);
+        self.fetch_overview(target.with_query("history", true)).await
+    }
+
     /// Counts the requests of the last ten seconds on all nodes, by client and by prefix. `depth` is 1 to 3 directory
     /// levels.
     ///

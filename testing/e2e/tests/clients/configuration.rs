@@ -36,6 +36,8 @@ scenarios! {
     the_printed_undo_is_one_transaction,
     #[ignore = "needs Git"]
     apply_knows_a_checkout,
+    #[ignore = "needs Git"]
+    apply_names_its_commit,
     diffs_and_errors_hide_nothing,
     env_passes_usable_values_and_no_credentials,
     files_may_have_a_byte_order_mark,

@@ -18,4 +18,5 @@ pub(crate) mod ring;
 mod round_trips;
 mod semaphore;
 mod undo;
+mod versions;
 mod writes;

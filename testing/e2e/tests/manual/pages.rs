@@ -81,6 +81,12 @@ async fn undo() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux"]
+async fn history() {
+    run_with("guide/history", &Cluster::start_empty().await.endpoint(0), &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux, jq, the ports 8290 to 8292 and `testing/e2e/programs/install consul`"]
 async fn from_consul() {
     let start = r#"```console

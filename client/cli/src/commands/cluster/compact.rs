@@ -33,9 +33,15 @@ impl Compact {
             Some(revision) => revision,
             None => client.txn().await?.revision,
         };
-        let kept_prefixes = Vec::from_iter(fetch_rules(client).await?.rules.into_iter().map(|rule| rule.prefix));
-        let prefixes = Vec::from_iter(kept_prefixes.iter().map(|prefix| format!("{prefix:?}"))).join(", ");
         let oldest_revision = client.admin().compact(revision).await?;
+        let kept_prefixes = match fetch_rules(client).await {
+            Ok(rules) => Vec::from_iter(rules.rules.into_iter().map(|rule| rule.prefix)),
+            Err(error) => {
+                output::print_to_stderr(&format!("cannot tell whether kept versions are still readable: {error}"));
+                Vec::new()
+            }
+        };
+        let prefixes = Vec::from_iter(kept_prefixes.iter().map(|prefix| format!("{prefix:?}"))).join(", ");
         match format {
             Format::Json => output::print_json(&CompactResponse { oldest_revision, kept_prefixes })?,
             Format::Plain => output::print_line(&oldest_revision.to_string())?,

@@ -73,7 +73,7 @@ impl Get {
             ));
         }
         let (revision, entry) = match (self.read(client).await, self.as_of.as_of()) {
-            (Err(error), Some(as_of)) if as_of.is_beyond_history(&error) => {
+            (Err(error), Some(as_of)) if as_of.may_be_beyond_history(&error) => {
                 return self.print_kept_version(client, as_of, &error, format).await;
             }
             (read, _) => read?,

@@ -82,6 +82,7 @@ impl History {
 
     async fn print_key_history(&self, client: &Client, key: &Key, format: Format) -> Result<(), Failure> {
         let mut page = client.history_with_limit(key, None, MAX_PAGE).await?;
+        let start = self.find_start(client).await;
         let mut printed = 0;
         let mut is_complete = true;
         loop {
@@ -93,8 +94,9 @@ impl History {
             if self.diff {
                 fill_in_previous_values(&mut page.events, next.as_ref().and_then(|next| next.events.first()));
             }
-            let is_cut = self.drop_older_events(&mut page.events);
-            is_complete = is_cut || page.events.last().map_or(is_complete, |oldest| oldest.item.version == 1);
+            let is_cut = drop_older_events(&mut page.events, start);
+            let is_known_creation = |event: &Event| event.item.version == 1 && event.author.is_some();
+            is_complete = is_cut || page.events.last().map_or(is_complete, is_known_creation);
             if format != Format::Table || self.diff {
                 page.events.iter().try_for_each(|event| print_change(event, format))?;
             } else if !page.events.is_empty() {
@@ -110,7 +112,13 @@ impl History {
             page = next;
         }
         if !is_complete {
-            print_limit_of_history(client, Written::Key(key), "Older changes are no longer known.").await;
+            let note = match start {
+                Some(AsOf::Time(_)) => {
+                    "The history may not cover this period, and a change without a time may be older."
+                }
+                _ => "Nothing more is known about this key.",
+            };
+            print_limit_of_history(client, Written::Key(key), note).await;
         }
         if printed == 0 {
             return Err(self.no_changes(&format!("key {}", output::escape_bytes(key.as_bytes()))));
@@ -125,7 +133,7 @@ impl History {
             match self.fetch_newest_events(client, prefix, wanted).await {
                 Err(error) if error.code() == Some(ErrorCode::NotFound) => {
                     let mut events = replay_newest_events(client, prefix, wanted, self.diff).await?;
-                    self.drop_older_events(&mut events);
+                    drop_older_events(&mut events, self.find_start(client).await);
                     PrefixChanges { events, ..PrefixChanges::default() }
                 }
                 fetched => fetched?,
@@ -179,20 +187,33 @@ impl History {
         }
     }
 
-    /// Cuts `events`, which are newest first, at the first one before `--since`. Returns whether there was one. A change
-    /// whose time is unknown may be recent, so it stays.
-    fn drop_older_events(&self, events: &mut Vec<Event>) -> bool {
-        let Some(since) = self.since else { return false };
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let second = |event: &Event| Some(event.time.as_ref()?.parse::<Time>().ok()?.second(now));
-        let first_older = events.iter().position(|event| second(event).is_some_and(|it| it < since.second(now)));
-        first_older.inspect(|index| events.truncate(*index)).is_some()
+    /// Returns the last revision before `--since`. If the cluster cannot name it, times have to be compared instead.
+    async fn find_start(&self, client: &Client) -> Option<AsOf> {
+        let since = self.since?;
+        // The lookup needs a quorum.
+        let revision = match client.consistency() {
+            Consistency::Linearizable => client.revision_at(Some(since)).await.ok(),
+            Consistency::Local => None,
+        };
+        Some(revision.map_or(AsOf::Time(since), AsOf::Revision))
     }
 
     fn no_changes(&self, keys: &str) -> Failure {
         let period = self.since.map(|since| format!(" since {}", AsOf::Time(since))).unwrap_or_default();
         Failure::new(Status::NotFound, format!("no changes of {keys} found in the history{period}"))
     }
+}
+
+/// Cuts `events`, which are newest first, at the first one that is known to precede `start`. Returns whether there was one.
+fn drop_older_events(events: &mut Vec<Event>, start: Option<AsOf>) -> bool {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let second = |event: &Event| Some(event.time.as_ref()?.parse::<Time>().ok()?.second(now));
+    let first_older = events.iter().position(|event| match start {
+        None => false,
+        Some(AsOf::Revision(revision)) => event.revision() <= revision,
+        Some(AsOf::Time(since)) => second(event).is_some_and(|second| second < since.second(now)),
+    });
+    first_older.inspect(|index| events.truncate(*index)).is_some()
 }
 
 /// Prints `note`, with the command that adds a rule if these keys have none.

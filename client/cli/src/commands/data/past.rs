@@ -58,15 +58,9 @@ impl AsOf {
         }
     }
 
-    /// Returns whether a read has failed because the history does not reach back this far.
-    pub(crate) fn is_beyond_history(self, error: &Error) -> bool {
-        match (self, error) {
-            // A time in the future has the same code.
-            (Self::Time(_), Error::Refused { code: ErrorCode::BadRequest, message, .. }) => {
-                message.contains("before the history")
-            }
-            (_, error) => error.code() == Some(ErrorCode::Compacted),
-        }
+    /// Returns whether a read may have failed because the history does not reach back this far.
+    pub(crate) fn may_be_beyond_history(self, error: &Error) -> bool {
+        matches!((self, error.code()), (_, Some(ErrorCode::Compacted)) | (Self::Time(_), Some(ErrorCode::BadRequest)))
     }
 }
 
@@ -77,7 +71,7 @@ pub(crate) async fn read_key(client: &Client, key: &Key, as_of: AsOf) -> Result<
         Ok((revision, client.get(key).revision(revision).await?.as_ref().map(to_item)))
     };
     match read.await {
-        Err(error) if as_of.is_beyond_history(&error) => read_kept_version(client, key, as_of, &error).await,
+        Err(error) if as_of.may_be_beyond_history(&error) => read_kept_version(client, key, as_of, &error).await,
         read => Ok(read?),
     }
 }
@@ -97,8 +91,7 @@ pub(crate) async fn read_kept_version(
         Ok(page) => page.events.into_iter().next(),
         // A node of release 5.0 refuses any time as a bad request.
         Err(error) if matches!(error.code(), Some(ErrorCode::Compacted | ErrorCode::BadRequest)) => {
-            let message =
-                format!("the state of {key:?} at {as_of} is unknown: it has no kept version of then, and {cause}");
+            let message = format!("the state of {key:?} at {as_of} is unknown, and no kept version has it: {cause}");
             return Err(Failure::new(Status::Failed, message));
         }
         Err(error) => return Err(error.into()),

@@ -181,9 +181,17 @@ impl Revert {
         format: Format,
     ) -> Result<(), Failure> {
         let refuse = |status, why| Err(Failure::new(status, format!("{why}; nothing was changed")));
-        let mut differences = selection.differences_of(client, change).await?;
+        let (mut differences, is_only_kept) = selection.differences_of(client, change).await?;
+        if is_only_kept {
+            output::print_to_stderr(&format!(
+                "Revision {change} is older than the history, so this covers only the keys that have kept versions."
+            ));
+        }
         self.check_unambiguous(client, [change - 1, change], &differences).await?;
         let counts = self.print_preview(&mut differences, format).await?;
+        if counts.total() == 0 && is_only_kept {
+            return refuse(Status::Failed, "it is unknown what that revision changed, because no kept version has it");
+        }
         if counts.total() == 0 {
             return refuse(Status::NotFound, "that revision changed none of these keys");
         }
@@ -219,7 +227,11 @@ impl Revert {
         let (reverted, revision) = (writes.len(), response.revision);
         let done =
             format!("reverted {}; --change {revision} undoes that", output::format_count(reverted, "key", "keys"));
-        print_line_or_json(format, &done, json!({ "reverted": reverted, "skipped": 0, "revision": revision }))
+        let mut json = json!({ "reverted": reverted, "skipped": 0, "revision": revision });
+        if is_only_kept {
+            json["kept_only"] = true.into();
+        }
+        print_line_or_json(format, &done, json)
     }
 
     /// Fails if the bare argument could mean either a key or a prefix.

@@ -62,18 +62,18 @@ impl Selection {
         Ok((target, differences.unwrap_or_else(Differences::none)))
     }
 
-    /// Returns the differences that one revision has made.
-    pub(super) async fn differences_of(&self, client: &Client, revision: u64) -> Result<Differences, Failure> {
+    /// Returns the differences that one revision has made, and whether they cover only the keys that have kept versions.
+    pub(super) async fn differences_of(&self, client: &Client, revision: u64) -> Result<(Differences, bool), Failure> {
         let prefix = match self {
             Self::Prefix(prefix) => prefix,
             Self::Key(key) => {
                 let (_, after) = past::read_key(client, key, AsOf::Revision(revision)).await?;
                 if after.as_ref().is_some_and(|after| after.modify_revision < revision) {
-                    return Ok(Differences::none());
+                    return Ok((Differences::none(), false));
                 }
                 let (_, before) = past::read_key(client, key, AsOf::Revision(revision - 1)).await?;
                 let difference = Difference::between(key.clone(), before.map(Version::from), after.map(Version::from));
-                return Ok(Differences::from_list(client, Vec::from_iter(difference)).await?);
+                return Ok((Differences::from_list(client, Vec::from_iter(difference)).await?, false));
             }
         };
         let mut request = client.prefix_history(prefix).revision(revision).previous().limit(MAX_PAGE);
@@ -81,11 +81,22 @@ impl Selection {
         loop {
             let page = match request.clone().await {
                 // A node of release 5.0 lacks this call.
-                Err(error) if matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::BadRequest)) => {
+                Err(error) if error.code() == Some(ErrorCode::NotFound) => {
                     let compared = Differences::compare(client, prefix, [revision - 1, revision], false).await?;
-                    return Ok(compared.unwrap_or_else(Differences::none));
+                    return Ok((compared.unwrap_or_else(Differences::none), false));
                 }
-                page => page.map_err(|error| Failure::from(error).with_context("nothing was changed"))?,
+                Err(Error::Compacted { .. }) => {
+                    let message = format!(
+                        "revision {revision} is older than the history, and no kept versions under {prefix:?} cover it; \
+                         nothing was changed"
+                    );
+                    return Err(Failure::new(Status::Failed, message));
+                }
+                Err(error) if error.code() == Some(ErrorCode::Compacted) => {
+                    let advice = "To undo the revision for other keys, name a longer prefix, or one key with --key.";
+                    return Err(Failure::new(Status::Failed, format!("{error}; nothing was changed\n{advice}")));
+                }
+                page => page?,
             };
             is_only_kept |= page.kept_only_before.is_some();
             for event in page.events {
@@ -106,12 +117,7 @@ impl Selection {
             let Some(next) = page.next else { break };
             request = request.before(next);
         }
-        if is_only_kept {
-            output::print_to_stderr(&format!(
-                "Revision {revision} is older than the history, so this covers only the keys that have kept versions."
-            ));
-        }
-        Ok(Differences::from_list(client, all).await?)
+        Ok((Differences::from_list(client, all).await?, is_only_kept))
     }
 
     /// Keeps the old revisions from being compacted. One key is read at once, and its user may lack the permission for a prefix.
@@ -184,12 +190,12 @@ pub(super) fn too_large(revision: u64) -> Failure {
 }
 
 fn explain_unknown_prefix(error: Error, to: AsOf) -> Failure {
-    if !to.is_beyond_history(&error) {
+    if !to.may_be_beyond_history(&error) {
         return error.into();
     }
     let message = format!(
         "{error}; nothing was changed\n\
-         Kept versions cannot bring back a whole prefix. They can undo one revision with --change, or one key with --key."
+         Beyond the history, kept versions can undo one revision with --change, or one key with --key."
     );
     Failure::new(Status::Failed, message)
 }
