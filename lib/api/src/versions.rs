@@ -60,7 +60,7 @@ impl Rules {
 pub struct RuleRequest {
     /// The prefix.
     pub prefix: Key,
-    /// How many changes of each key to keep. 0 removes the rule, and with it the versions that no other rule keeps.
+    /// How many changes of each key to keep. 0 removes the rule, and its keys fall to a shorter prefix or lose their versions.
     #[cfg_attr(feature = "openapi", schema(maximum = 100))]
     pub versions: u32,
     /// Confirms an empty prefix, which covers every key.

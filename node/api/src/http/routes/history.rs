@@ -73,7 +73,9 @@ pub(super) async fn get_key_history(
 
 /// List the changes of the keys with a prefix.
 ///
-/// Where the history ends, the kept versions continue. The response has only the keys that the user may read.
+/// Where the history ends, the kept versions continue. The response then has `kept_only_before`: before that revision,
+/// it lacks all other keys, and the changes that a rule has trimmed. It has `filtered` if it leaves out keys that the
+/// user may not read.
 ///
 /// With `revision`, the call lists what is needed to undo that revision: the user must be allowed to read the whole
 /// prefix, and an event lacks `previous` only if it has created its key. If a kept key is unknown at or just before that

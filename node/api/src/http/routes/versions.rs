@@ -40,8 +40,9 @@ pub(super) async fn list_keep_rules(app: &AppState, request: &HttpRequest) -> Re
 
 /// Set or remove a rule for kept versions.
 ///
-/// The rule keeps the last changes of each key under its prefix, whatever happens to the history. A lower number
-/// forgets versions at once. All other writes wait while the nodes visit the keys under the prefix.
+/// The rule keeps the last changes of each key under its prefix, whatever happens to the history. Every write counts,
+/// even of the same value. If several rules match a key, the longest prefix wins. A lower number for a key forgets its
+/// older versions at once. All other writes wait while the nodes visit the keys under the prefix.
 #[cfg_attr(test, utoipa::path(
     put, path = "/versions/rules", tag = "kv", operation_id = "setKeepRule",
     params(params::Timeout),
@@ -77,8 +78,9 @@ pub(super) async fn set_keep_rule(
 
 /// Purge the kept versions of a key.
 ///
-/// Forgets all changes except the latest one, also on a full disk. The history, backups and the archive may still have
-/// the old values.
+/// Forgets all changes except the latest one, also on a full disk. That change stays with its value and message, so
+/// overwrite or delete a leaked secret first. If `compact_to` is not `null`, the history has old values until it is
+/// compacted to that revision. Backups and the archive keep what they have.
 #[cfg_attr(test, utoipa::path(
     post, path = "/versions/purge", tag = "kv", operation_id = "purgeVersions",
     params(params::Timeout),

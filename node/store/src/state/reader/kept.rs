@@ -127,7 +127,7 @@ impl Reader {
         for row in self.snapshot.scan_prefix(&[KEPT_VERSION]) {
             let (name, stored) = row?;
             let (revision, key) = self.parse_kept_row_name(&name)?;
-            if is_current_version(&self.snapshot, &name, &stored)? {
+            if is_current_version(&self.snapshot, &name)? {
                 continue;
             }
             let found = (!stored.is_empty()).then(|| self.parse_row(key, &stored)?.read()).transpose()?;
@@ -186,14 +186,11 @@ impl Reader {
 }
 
 /// Returns whether a row is a kept version that its key still has.
-pub(in crate::state) fn is_current_version(
-    snapshot: &Snapshot,
-    name: &[u8],
-    stored: &[u8],
-) -> Result<bool, StateError> {
+pub(in crate::state) fn is_current_version(snapshot: &Snapshot, name: &[u8]) -> Result<bool, StateError> {
     match (name.first(), rows::parse_kept_row_name(name)) {
-        (Some(&KEPT_VERSION), Some((_, key))) => {
-            Ok(snapshot.get(&rows::row_name(KEY, key))?.is_some_and(|current| current == stored))
+        (Some(&KEPT_VERSION), Some((revision, key))) => {
+            let current = snapshot.get(&rows::row_name(KEY, key))?.unwrap_or_default();
+            Ok(rows::parse_key_row_header(&current).is_some_and(|(head, _)| head.modify == revision))
         }
         _ => Ok(false),
     }

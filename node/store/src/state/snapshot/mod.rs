@@ -166,7 +166,7 @@ impl SnapshotView {
         for row in self.snapshot.range(..) {
             let (name, stored) = row?;
             // A key and its newest kept version share a large value, which is sent once.
-            let is_shared = len_in_value_log(&stored) > 0 && is_current_version(&self.snapshot, &name, &stored)?;
+            let is_shared = len_in_value_log(&stored) > 0 && is_current_version(&self.snapshot, &name)?;
             state_bytes += (name.len() + if is_shared { stored.len() } else { full_row_len(&stored) }) as u64;
         }
         Ok(self.add_history_to_size(state_bytes))
