@@ -63,7 +63,7 @@ async fn a_change_is_traced_and_undone_beyond_the_history() {
         let recent = run(&format!("history {keys} --since {between} --diff")).await.exits(0).out;
         assert!(recent.contains("- one\n+ two") && !recent.contains("first"), "{recent}");
     }
-    let all = run("history --prefix= --since 1h").await.exits(0);
+    let all = run("history --since 1h").await.exits(0);
     assert!(all.out.contains("f/gone") && !all.out.contains("plain/a"), "{}", all.out);
     assert_has(&all.err, &["only the keys that have kept versions"]);
     for as_of in [format!("--revision {first}"), format!("--time {between}")] {
@@ -83,6 +83,8 @@ async fn a_change_is_traced_and_undone_beyond_the_history() {
     assert_eq!(client.get("f/gone").await.unwrap().unwrap().content_type.as_deref(), Some("text/old"));
     run(&format!("revert --key f/a --to {mistake} --yes -m again")).await.exits(0);
     assert_has(&run("history f/a").await.out, &["two    again", "one    undo"]);
+    let undone = client.revision_at(None).await.unwrap() - 1;
+    assert_has(&run(&format!("revert f/ --change {undone} --yes")).await.exits(4).err, &["\"f/a\" by (anonymous)"]);
 
     // That has pushed out the first version, which must not be taken for an absent key.
     for flags in
@@ -117,7 +119,7 @@ async fn forgetting_versions_says_what_is_still_readable() {
     run(&read_leak).await.exits(1);
 
     for lower in ["s/ 0", "s/ 4", "s/deeper/ 1"] {
-        assert_has(&run(&format!("cluster keep-versions {lower}")).await.exits(1).err, &["Forget", "--yes"]);
+        assert_has(&run(&format!("cluster keep-versions {lower}")).await.exits(1).err, &["forget", "--yes"]);
     }
     run("cluster keep-versions  5").await.exits(2);
     run("cluster keep-versions s/ 0 --yes").await.exits(0);

@@ -65,6 +65,9 @@ impl KeepVersions {
             return print_rules(&fetch_rules(&client).await?, format);
         };
         all_keys::check_confirmed(prefix.as_bytes().is_empty(), self.all, "set the rule for")?;
+        if prefix.as_bytes().ends_with(b"*") && versions > 0 {
+            output::print_to_stderr("`*` is not a wildcard. To cover all keys with a prefix, leave it out.");
+        }
         let mut rules = fetch_rules(&client).await?;
         if rules.upgrade_pending {
             return Err(upgrade_pending("keeping versions"));
@@ -74,8 +77,8 @@ impl KeepVersions {
         rules.rules.retain(|rule| rule.prefix != prefix);
         let after = if versions == 0 { kept_under(&rules) } else { versions };
         if after < before && !self.yes {
-            let what = if after == 0 { "all kept versions".to_owned() } else { format!("all but {after} versions") };
-            let question = format!("Keys under {prefix:?} keep {before} versions now. Forget {what}, for good?");
+            let what = if after == 0 { "all kept versions".to_owned() } else { format!("all but the last {after}") };
+            let question = format!("Keys under {prefix:?} keep {before} versions now. Permanently forget {what}?");
             confirm::ask(&question, "no rule was changed")?;
         }
         let request = RuleRequest { prefix: prefix.clone(), versions, all: self.all };
@@ -136,7 +139,10 @@ impl PurgeVersions {
             }
         }
         if latest.value().is_some() {
-            output::print_to_stderr("The current value is still readable.");
+            output::print_to_stderr(
+                "The current value and its message are still readable. If they have the secret, overwrite or delete the \
+                 key, and purge it again.",
+            );
         }
         output::print_to_stderr(&match done.compact_to {
             Some(revision) => format!(

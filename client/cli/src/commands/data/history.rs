@@ -38,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
   muster history --prefix config/ --diff        who changed which lines
   muster get config/mode --revision 41          an old value, unchanged")]
 pub(crate) struct History {
-    #[arg(value_parser = crate::key_parser(), required_unless_present = "prefix", conflicts_with = "prefix")]
+    #[arg(value_parser = crate::key_parser(), required_unless_present_any = ["prefix", "since"], conflicts_with = "prefix")]
     key: Option<Key>,
 
     /// List the changes of all keys that start with this prefix
@@ -152,7 +152,9 @@ impl History {
         // The limit may have ended the list within the history. An empty store is at revision 1.
         let reaches = |start: u64| !has_more || events.last().is_some_and(|oldest| oldest.revision() < start);
         if let Some(start) = kept_only_before.filter(|start| *start > 2 && reaches(*start)) {
-            let note = format!("Before revision {start}, this covers only the keys that have kept versions.");
+            let note = format!(
+                "Before revision {start}, this covers only the keys that have kept versions, and their last changes."
+            );
             print_limit_of_history(client, Written::Prefix(prefix), &note).await;
         }
         if is_filtered {

@@ -89,9 +89,11 @@ pub(crate) async fn read_kept_version(
     };
     let change = match page {
         Ok(page) => page.events.into_iter().next(),
-        // A node of release 5.0 refuses any time as a bad request.
         Err(error) if matches!(error.code(), Some(ErrorCode::Compacted | ErrorCode::BadRequest)) => {
-            let message = format!("the state of {key:?} at {as_of} is unknown, and no kept version has it: {cause}");
+            // This error says how far the kept versions reach, unless a node of release 5.0 has refused the time.
+            let own = error.to_string();
+            let why = if own.contains("parameter") { cause.to_string() } else { own };
+            let message = format!("the state of {key:?} is unknown for {as_of}: {why}");
             return Err(Failure::new(Status::Failed, message));
         }
         Err(error) => return Err(error.into()),

@@ -53,7 +53,8 @@ const PORTABLE_MAX_CONDITIONS: usize = 128;
 /// lease or a TTL, and leaves out their files.
 ///
 /// It names the other users whose changes it overwrites. In a Git checkout, the commit's id and subject are the default
-/// message, if a rule keeps versions under the prefix.
+/// message, if a rule keeps versions under the prefix. A checkout needs a working `git` to tell which files are ignored,
+/// unless you add --include-ignored.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster apply config/ shop/

@@ -11,6 +11,7 @@ mod writes;
 use std::time::Instant;
 
 use clap::{ArgGroup, Args};
+use futures_util::{StreamExt, stream};
 use muster_client::Client;
 use muster_client::api::Key;
 use serde_json::json;
@@ -22,6 +23,8 @@ use self::selection::Selection;
 use self::writes::Writer;
 use super::message::{MessageArg, Written};
 use super::past::AsOf;
+use crate::batch::KeyWrite;
+use crate::commands::backups::export::MAX_CONCURRENT;
 use crate::diff::{self, Action};
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
@@ -206,13 +209,12 @@ impl Revert {
             }
             writes.extend(page.iter().map(Difference::to_write));
         }
-        let written_again = "one of these keys has been written again since that revision";
         if !self.yes {
             // Find out now what the transaction would refuse, and not after the confirmation.
             batch::rehearse_transaction(client, writes.clone()).await.map_err(batch::transaction_failure)?;
             let conditions = writes.iter().filter_map(|write| write.condition.clone()).collect();
             if !batch::build_transaction(client, &[], conditions).await?.succeeded {
-                return refuse(Status::ConditionNotMet, written_again);
+                return Err(explain_conflict(client, &writes, change).await);
             }
             if self.dry_run {
                 return Ok(());
@@ -222,7 +224,7 @@ impl Revert {
         let transaction = batch::build_transaction(client, &writes, Vec::new()).message(message);
         let response = transaction.await.map_err(batch::transaction_failure)?;
         if !response.succeeded {
-            return refuse(Status::ConditionNotMet, written_again);
+            return Err(explain_conflict(client, &writes, change).await);
         }
         let (reverted, revision) = (writes.len(), response.revision);
         let done =
@@ -255,6 +257,22 @@ impl Revert {
         };
         preview.print(differences).await
     }
+}
+
+/// Names the first of the keys that has been written since `change`.
+async fn explain_conflict(client: &Client, writes: &[KeyWrite], change: u64) -> Failure {
+    let mut which = String::new();
+    let lookups = writes.iter().map(|write| client.history_with_limit(write.key.clone(), None, 1));
+    let mut histories = std::pin::pin!(stream::iter(lookups).buffered(MAX_CONCURRENT));
+    while let Some(Ok(history)) = histories.next().await {
+        if let Some(event) = history.events.first().filter(|event| event.revision() > change) {
+            let author = event.author.as_deref().unwrap_or("an unknown author");
+            which = format!(": {:?} by {author}, at revision {}", event.item.key, event.revision());
+            break;
+        }
+    }
+    let message = format!("one of these keys has been written again since that revision{which}; nothing was changed");
+    Failure::new(Status::ConditionNotMet, message)
 }
 
 fn fail_if_skipped(skipped: usize) -> Result<(), Failure> {

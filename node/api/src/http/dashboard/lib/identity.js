@@ -18,13 +18,17 @@ export function isRingUsed() {
   return identity?.ring_used ?? false;
 }
 
+export function mayRead(keyspace, key) {
+  return hasRange(keyspace, "read", (range) => contains(range, key));
+}
+
 export function mayWrite(keyspace, key) {
-  return hasWritableRange(keyspace, ({ start, end }) => start <= key && (end === null || key < end));
+  return hasRange(keyspace, "write", (range) => contains(range, key));
 }
 
 /** Returns whether the user may write any key that begins with `prefix`. */
 export function mayWriteUnder(keyspace, prefix) {
-  return mayWrite(keyspace, prefix) || hasWritableRange(keyspace, ({ start }) => start.startsWith(prefix));
+  return hasRange(keyspace, "write", (range) => contains(range, prefix) || range.start.startsWith(prefix));
 }
 
 /** Returns the user's permissions for a keyspace. */
@@ -32,9 +36,13 @@ export function permissionsIn(keyspace) {
   return identity?.permissions.filter((permission) => permission.keyspace === keyspace) ?? [];
 }
 
-function hasWritableRange(keyspace, matches) {
-  const isWritable = ({ access, keys }) => access !== "read" && matches(toRange(keys));
-  return identity === null || identity.root || permissionsIn(keyspace).some(isWritable);
+function hasRange(keyspace, wanted, matches) {
+  const allows = ({ access, keys }) => (access === wanted || access === "readwrite") && matches(toRange(keys));
+  return identity === null || identity.root || permissionsIn(keyspace).some(allows);
+}
+
+function contains({ start, end }, key) {
+  return start <= key && (end === null || key < end);
 }
 
 /** A range excludes its `end`, and has no end if that is null. */

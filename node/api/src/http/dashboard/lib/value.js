@@ -50,12 +50,23 @@ export function renderDiff(before, after) {
   const values = [before, after].map((version) => version.value ?? "");
   const texts = [before, after].map(formatValue);
   const comparesBytes = texts[0] === texts[1] || values.some((bytes) => decodeUtf8(bytes) === null);
-  const [oldLines, newLines] = (comparesBytes ? values : texts).map((value) => (value ? value.split("\n") : []));
+  const [oldLines, newLines] = splitLines(comparesBytes ? values : texts);
   if (Math.max(oldLines.length, newLines.length) > MAX_DIFF_LINES) {
     return small("The values differ, but are too long to compare here.");
   }
   const toText = (hunk) => (comparesBytes ? { ...hunk, value: hunk.value.map(printable) } : hunk);
   return element("pre", {}, Diff.diffArrays(oldLines, newLines).map(toText).map(renderHunk));
+}
+
+/** A final newline is worth a remark only if it comes or goes. */
+function splitLines(texts) {
+  const isNewlineChanged = texts.every(Boolean) && texts[0].endsWith("\n") !== texts[1].endsWith("\n");
+  return texts.map((text) => {
+    if (text.endsWith("\n")) {
+      return text.slice(0, -1).split("\n");
+    }
+    return text ? `${text}${isNewlineChanged ? " (no final newline)" : ""}`.split("\n") : [];
+  });
 }
 
 function renderHunk({ added, removed, value: lines }) {

@@ -1,11 +1,11 @@
 // The recent changes under a prefix of /kv: who made them and why, their diffs, and a button to revert each revision.
 
 import { requestJson, withQuery } from "../lib/api.js";
-import { decodeUtf8, printable } from "../lib/bytes.js";
+import { decodeUtf8, parseKey, printable } from "../lib/bytes.js";
 import { button, div, element, errorMessage, section, setChildren, small, span } from "../lib/dom.js";
 import { formatCount, formatNumber } from "../lib/format.js";
 import { isAnyKept, readChanges } from "../lib/history.js";
-import { mayWrite } from "../lib/identity.js";
+import { mayWrite, permissionsIn } from "../lib/identity.js";
 import { keyLink, link, prefixForm, reloadView } from "../lib/navigation.js";
 import { renderDiff } from "../lib/value.js";
 
@@ -138,6 +138,10 @@ function isPreviousUnknown(event) {
   return !event.previous && event.version !== 1;
 }
 
+function isSame(event, previous) {
+  return previous && ["value", "content_type", "lease"].every((field) => event[field] === previous[field]);
+}
+
 function renderRevision(revision) {
   const { number, count } = revision;
   const events = revision.events.toSorted((left, right) => (left.key < right.key ? -1 : 1));
@@ -148,7 +152,7 @@ function renderRevision(revision) {
   const heading = div(
     "tools",
     element("b", {}, author ?? "Unknown author"),
-    span("note", time && `${new Date(time).toLocaleString()}, `, `revision ${number}`),
+    span("note", time && `${new Date(time).toLocaleString([], { timeZoneName: "short" })}, `, `revision ${number}`),
     renderRevertButton(revision, errorArea),
   );
   const changes = div("", events.slice(0, SHOWN_KEYS).map(renderChange));
@@ -186,6 +190,10 @@ function renderRevertButton(revision, errorArea) {
   if (events.some(isPreviousUnknown)) {
     return small("Cannot be reverted.");
   }
+  // Writing the same values again would only push out a kept version.
+  if (events.every((event) => isSame(event, event.previous))) {
+    return null;
+  }
   // The old lease may have ended, and a lock must never get a second holder.
   if (events.some((event) => event.previous?.lease || isTemporary(event))) {
     return small("Keys with a lease or a TTL cannot be reverted here.");
@@ -199,7 +207,7 @@ async function confirmAndRevert({ prefix, number, events }, errorArea) {
   const transaction = { if: events.map(toCondition), then: events.map(toUndo) };
   const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(transaction) };
   try {
-    const caveat = await checkCoverage(prefix, number);
+    const caveat = await checkCoverage(prefix, number, events);
     if (!confirm(`Revert ${keys} to the state before revision ${number}?${caveat}`)) {
       return;
     }
@@ -220,7 +228,7 @@ async function confirmAndRevert({ prefix, number, events }, errorArea) {
  * Returns a sentence if the page may lack keys of the revision. Throws if a kept key has lost its versions of that time,
  * because the revert would then undo only a part of a transaction.
  */
-async function checkCoverage(prefix, revision) {
+async function checkCoverage(prefix, revision, events) {
   const limits = new Set(prefix ? [`begin with "${printable(prefix)}"`] : []);
   try {
     for await (const page of readChanges({ prefix, revision })) {
@@ -230,11 +238,24 @@ async function checkCoverage(prefix, revision) {
     }
   } catch (error) {
     if (error.status !== 403) {
-      throw new Error(`Nothing was changed: ${error.message}.`, { cause: error });
+      const advice = error.status === 410 ? " To revert other keys, choose a longer prefix." : "";
+      throw new Error(`Nothing was changed: ${error.message}.${advice}`, { cause: error });
+    }
+    // The node checks only a prefix that the user may read entirely.
+    for (const readable of readablePrefixesBelow(prefix, events)) {
+      await checkCoverage(readable, revision, events);
     }
     limits.add("you may read").add("are still known");
   }
   return limits.size > 0 ? ` This covers only the keys that ${[...limits].join(" and that ")}.` : "";
+}
+
+/** Returns the longer prefixes that the user may read, and under which the revision has changed keys. */
+function readablePrefixesBelow(prefix, events) {
+  const readable = permissionsIn("kv").filter(({ access, keys }) => access !== "write" && keys.prefix !== undefined);
+  return readable
+    .map(({ keys }) => parseKey(keys.prefix))
+    .filter((it) => it !== prefix && it.startsWith(prefix) && events.some((event) => event.key.startsWith(it)));
 }
 
 function toCondition({ type, key, modify_revision }) {

@@ -4,6 +4,7 @@ import { percentEncode, requestJson, withQuery } from "../lib/api.js";
 import { parseKey, previewValue, printable } from "../lib/bytes.js";
 import { button, div, loadOnce, paragraph, section, setChildren, span, table } from "../lib/dom.js";
 import { formatDuration, formatNumber } from "../lib/format.js";
+import { mayRead } from "../lib/identity.js";
 import { keyLink, link, reloadView } from "../lib/navigation.js";
 
 const PAGE_SIZE = 50;
@@ -50,6 +51,10 @@ async function fillInHolders(rows, signal) {
 
 /** A holder names itself in the value of its key. `muster lock` stores its host and process id there. */
 async function describeHolder(holder) {
+  // An operator sees all locks, but no values.
+  if (!mayRead("kv", parseKey(holder.key))) {
+    return "-";
+  }
   try {
     const { events } = await requestJson(`/history/${percentEncode(parseKey(holder.key))}?limit=1`);
     if (events[0]?.type !== "put") {
