@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
 
 use muster_client::Error;
-use muster_client::api::{ErrorCode, Outcome};
+use muster_client::api::{ErrorCode, FailureKind, Outcome};
 use rustix::process::Signal;
 
 use crate::output::{escape_control_chars, print_to_stderr};
@@ -116,6 +116,7 @@ impl From<Error> for Failure {
             Status::OutcomeUnknown => {
                 "\nThe change may have taken effect. Read the key, or check `muster status`, before you repeat it."
             }
+            Status::Unavailable if error.failure_kind() == FailureKind::Credentials => "\nNothing was changed.",
             Status::Unavailable if matches!(error, Error::NoResponse { .. }) => {
                 "\nNothing was changed. Specify a running node with --endpoint, or a registry with --registry-address."
             }

@@ -174,7 +174,7 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         }
         Command::Txn(txn) => txn.run(&client()?, output).await,
         Command::Lease(lease) => lease.run(&client()?, output).await,
-        Command::Lock(lock) => lock.run(&client()?).await,
+        Command::Lock(lock) => lock.run(&client()?, output).await,
         Command::Register(register) => register.run(&client()?).await,
         Command::Status(status) => status.run(&connect, output).await,
         Command::Cluster(cluster) => cluster.run(&connect, output).await,

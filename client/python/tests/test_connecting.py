@@ -155,6 +155,29 @@ def test_a_profile_of_a_cluster_with_a_secret(servers: Servers, tmp_path: Path) 
             assert client.get("web/k")
 
 
+@pytest.mark.slow
+def test_a_watch_ends_with_its_profile_unless_that_is_replaced(secured: tuple[Server, Path], tmp_path: Path) -> None:
+    node, profile = secured
+
+    def write_profile(name: str, *flags: str) -> Path:
+        secret = profile.parent / "secret"
+        run_muster("-e", node.address, "--secret", secret, "user", "profile", "root", tmp_path / name, *flags)
+        return tmp_path / name
+
+    with (
+        Client(node.address, profile=write_profile("renewed", "--ttl=5s")) as renewed,
+        Client(node.address, profile=write_profile("brief", "--ttl=5s")) as brief,
+        renewed.watch_key("expiry") as lasting,
+        brief.watch_key("expiry") as ending,
+    ):
+        write_profile("renewed")
+        for call in (lambda: next(ending), lambda: brief.put("expiry", "")):
+            with pytest.raises(AuthenticationError, match="this profile has expired"):
+                call()
+        written = renewed.put("expiry", "")
+        assert next(lasting).revision == written.revision
+
+
 def _can_read(client: Client) -> bool:
     try:
         return client.get("web/k") is not None

@@ -46,6 +46,9 @@ pub struct Credentials {
     pub(super) profile: Option<PathBuf>,
 }
 
+/// A client's certificate and key, which are reloaded when their files change.
+pub(super) type CertificateFiles = Arc<Reloading<CertifiedKey>>;
+
 /// The credentials of a user.
 #[derive(Clone)]
 #[non_exhaustive]
@@ -98,6 +101,11 @@ impl Credentials {
     /// # Errors
     /// [`Error::Invalid`] if a file cannot be read, a certificate or key is malformed, or the two do not match.
     pub fn tls(&self) -> Result<ClientConfig, Error> {
+        self.load_tls().map(|(config, _)| config)
+    }
+
+    /// Like [`Self::tls`], but also returns the certificate that follows its files.
+    pub(super) fn load_tls(&self) -> Result<(ClientConfig, Option<CertificateFiles>), Error> {
         let cas = self.ca.clone().map(|source| {
             Reloading::new(source.paths(), move || tls::load_ca_certificates(&source).map(Arc::unwrap_or_clone))
         });
@@ -110,20 +118,20 @@ impl Credentials {
         #[expect(clippy::expect_used, reason = "the provider is fixed, so this does not depend on any input")]
         let builder = builder.expect("the provider supports the default TLS versions");
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        let identity = match (self.identity.clone(), self.issuer.clone()) {
-            (Some((cert, key)), _) => {
-                let identity =
-                    Reloading::new([cert.paths(), key.paths()].concat(), move || tls::load_certified_key(&cert, &key));
-                Identity::Given(identity.map_err(Error::from_file_error)?)
-            }
+        let given = self.identity.clone().map(|(cert, key)| {
+            Reloading::new([cert.paths(), key.paths()].concat(), move || tls::load_certified_key(&cert, &key))
+        });
+        let given = given.transpose().map_err(Error::from_file_error)?.map(Arc::new);
+        let identity = match (given.clone(), self.issuer.clone()) {
+            (Some(given), _) => Identity::Given(given),
             (None, Some(issuer)) => Identity::Issued(issuer),
-            (None, None) => return Ok(builder.with_no_client_auth()),
+            (None, None) => return Ok((builder.with_no_client_auth(), None)),
         };
         let mut config = builder.with_client_cert_resolver(Arc::new(identity));
         // Disable TLS session resumption, because a resumed session would keep using the old client certificate after
         // its files were replaced.
         config.resumption = Resumption::disabled();
-        Ok(config)
+        Ok((config, given))
     }
 
     /// Returns the scheme for the addresses of nodes. It is `https` if a CA, a client certificate or the cluster's secret
@@ -168,7 +176,7 @@ impl fmt::Debug for Login {
 /// The client's certificate and key.
 #[derive(Debug)]
 enum Identity {
-    Given(Reloading<CertifiedKey>),
+    Given(CertificateFiles),
     Issued(Arc<dyn Issuer>),
 }
 

@@ -148,7 +148,12 @@ fn format_failed_attempts(tried: &[FailedAttempt]) -> String {
     if tried.is_empty() {
         return "no endpoints available".to_owned();
     }
-    tried.iter().map(FailedAttempt::to_string).collect::<Vec<_>>().join("; ")
+    // All nodes reject wrong credentials alike, and that reason is long.
+    let is_repeated = |a: &FailedAttempt, b: &FailedAttempt| a.kind == FailureKind::Credentials && a.reason == b.reason;
+    let describe = |same: &[FailedAttempt]| {
+        format!("{}: {}", Vec::from_iter(same.iter().map(|attempt| &*attempt.endpoint)).join(", "), same[0].reason)
+    };
+    Vec::from_iter(tried.chunk_by(is_repeated).map(describe)).join("; ")
 }
 
 impl From<KeyError> for Error {

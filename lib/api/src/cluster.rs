@@ -274,6 +274,39 @@ pub struct Security {
     /// `--allowed-networks` does not name their addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub untrusted_members: Vec<String>,
+    /// Whether an ordinary role is named `operator`, which makes the built-in role unavailable.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub defines_operator_role: bool,
+    /// The profiles in use, between the first two steps of a rotation of the secret. Only root and operators get it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub profiles: Option<ProfileReport>,
+}
+
+/// The valid profiles that have had a connection to a node since the first step of a rotation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct ProfileReport {
+    /// False if the node has started after that step, and so may have missed connections.
+    pub complete: bool,
+    /// Up to two entries for each user: for the old profiles, and for the new profiles.
+    pub uses: Vec<ProfileUse>,
+}
+
+/// The connections of a user's old or new profiles to one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct ProfileUse {
+    /// The user.
+    pub user: String,
+    /// Whether the profiles are from before the rotation.
+    pub old: bool,
+    /// The number of open connections.
+    pub open: u64,
+    /// How long ago the latest connection was opened, in milliseconds.
+    pub latest_age_ms: u64,
 }
 
 impl Status {

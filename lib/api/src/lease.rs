@@ -253,6 +253,21 @@ pub fn lock_prefix(name: &Key) -> String {
     format!("{LOCKS}{}/", name.to_path())
 }
 
+/// Splits a key of one of Muster's own locks into the lock's prefix and the lease that the key is named after. Unlike
+/// [`lock_of`], it also recognizes a key that was overwritten without its lease, and so never expires.
+///
+/// Replicas decide with this function which keys an operator may delete, so a change needs a cluster version.
+pub fn parse_lock_key(key: &[u8]) -> Option<(&[u8], LeaseId)> {
+    let (_name, id) = str::from_utf8(key).ok()?.strip_prefix(LOCKS)?.split_once('/')?;
+    Some((&key[..key.len() - id.len()], parse_lease_in_key(id)?))
+}
+
+/// Parses the end of a contender's key. Clients of etcd may choose a negative lease id, which has a minus sign there.
+pub fn parse_lease_in_key(text: &str) -> Option<LeaseId> {
+    let Some(digits) = text.strip_prefix('-') else { return text.parse().ok() };
+    NonZeroU64::new(digits.parse::<LeaseId>().ok()?.0.get().wrapping_neg()).map(LeaseId)
+}
+
 /// Returns the lock's key prefix if `key` belongs to the holder of a lock or to a waiting client.
 ///
 /// Such a key ends with a slash and the id of its own lease. The locks and elections of etcd's clients use the same

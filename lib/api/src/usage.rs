@@ -12,7 +12,7 @@ pub const MAX_ROWS: usize = 500;
 /// segments of their keys.
 pub const MAX_TRAFFIC_DEPTH: usize = 3;
 
-/// Response to `GET /usage`. It covers only the keys that the user may read.
+/// Response to `GET /usage`. Without the role `operator`, it covers only the keys that the user may read.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -59,7 +59,7 @@ fn is_zero(bytes: &u64) -> bool {
 }
 
 /// Response to `GET /cluster/traffic`: the requests for keys at all nodes, in the last ten seconds. Without the role
-/// `root`, a user sees only its own requests.
+/// `root` or `operator`, a user sees only its own requests.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -70,6 +70,10 @@ pub struct Traffic {
     pub clients: Vec<ClientTraffic>,
     /// The names of the nodes that have not responded. Their requests are missing.
     pub silent: Vec<String>,
+    /// The asking user, if the rows cover only that user's requests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub only_user: Option<String>,
 }
 
 /// The requests for the keys of a directory.

@@ -7,12 +7,18 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::Key;
+use crate::lease::LOCKS;
 use crate::quantity::Span;
 
 /// The name of the role that may do everything, and of the first user.
 pub const ROOT: &str = "root";
 
-/// Response to `GET /users`. Without the role `root`, it has only the asking user and that user's roles.
+/// The name of the built-in role that sees everything but values, and may free a lock. If a cluster defines a role of
+/// this name, that role is an ordinary one.
+pub const OPERATOR: &str = "operator";
+
+/// Response to `GET /users`. Without the role `root` or `operator`, it has only the asking user and that
+/// user's roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -37,6 +43,9 @@ pub struct Identity {
     pub user: Option<String>,
     /// Whether the client may do everything: it has the role `root`, or authentication is disabled.
     pub root: bool,
+    /// Whether the user has the built-in role `operator`.
+    #[serde(default)]
+    pub operator: bool,
     /// The user's roles.
     pub roles: BTreeSet<String>,
     /// The permissions of those roles; empty if `root` is true.
@@ -126,6 +135,13 @@ pub enum Scope {
     },
 }
 
+impl Scope {
+    /// Returns the keys of all locks whose names begin with `prefix`.
+    pub fn of_locks(prefix: &Key) -> Self {
+        Self::Prefix(format!("{LOCKS}{}", prefix.to_path()).into())
+    }
+}
+
 /// Body of `POST /users`, such as `{"grant_role":{"user":"alice","role":"web"}}`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -164,6 +180,25 @@ pub enum Change {
     Enable(bool),
 }
 
+/// Body of `POST /password`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct PasswordChange {
+    /// The caller's current password.
+    pub current_password: String,
+    /// The new password, of 1 to 72 bytes.
+    pub password: String,
+}
+
+impl PasswordChange {
+    /// Creates a request that replaces `current_password` with `password`.
+    pub fn new(current_password: String, password: String) -> Self {
+        Self { current_password, password }
+    }
+}
+
 /// Body of `POST /login`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -196,6 +231,13 @@ pub struct Token {
 impl fmt::Debug for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Change")
+    }
+}
+
+/// Omits the passwords.
+impl fmt::Debug for PasswordChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PasswordChange")
     }
 }
 

@@ -46,8 +46,8 @@ pub fn append_tls_error_hint(error: &str) -> String {
         ("InvalidContentType", "the server does not use TLS; use http://"),
         (
             "UnknownIssuer",
-            "the certificate was signed by an unknown CA; check --secret, --profile or --ca on a client, and \
-             --tls-client-ca or --registry-ca on a server",
+            "the certificate was signed by an unknown CA; replace a profile from before a rotation of the secret, or \
+             check --secret, --profile or --ca on a client, and --tls-client-ca or --registry-ca on a server",
         ),
         ("BadSignature", "the certificate was signed by a different CA with the same name; check the CA file"),
         ("CaUsedAsEndEntity", "this is a CA certificate; use a certificate signed by that CA instead"),

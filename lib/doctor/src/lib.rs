@@ -10,12 +10,14 @@
 //! - The state of the cluster comes from the leader, or else from a node that follows it.
 
 mod findings;
+mod profiles;
 pub mod views;
 pub mod words;
 
 use std::collections::BTreeSet;
 
 pub use findings::{diagnose, diagnose_node, examine};
+pub use profiles::OldProfiles;
 use uuid::Uuid;
 use views::{NodeView, RegistryView};
 

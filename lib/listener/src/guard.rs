@@ -29,7 +29,7 @@ use actix_web::{HttpRequest, HttpResponse};
 use muster_api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
 use muster_common::rate_limit::LogRateLimit;
 
-use crate::{Peer, RemoteAddr, SiteConfig, Tls, cors};
+use crate::{PROFILE_EXPIRED, Peer, RemoteAddr, SiteConfig, Tls, cors};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const SEC_MUSTER_CLIENT: HeaderName = HeaderName::from_static(muster_api::header::CLIENT);
@@ -214,7 +214,9 @@ fn missing_cluster_certificate_message(request: &HttpRequest, site: &SiteConfig)
         return None;
     }
     let peer = crate::request_peer(request).unwrap_or_default();
-    if is_read_method(request.method()) {
+    if site.tls.as_ref().is_some_and(|tls| peer.has_expired_profile(|| tls.unix_time())) {
+        Some(PROFILE_EXPIRED)
+    } else if is_read_method(request.method()) {
         peer.name.is_none().then_some("this call needs a client certificate; pass --profile or --secret")
     } else {
         (!peer.is_root()).then_some("this call needs the cluster's secret; pass its file with --secret")

@@ -42,9 +42,10 @@ pub use budget::{Budget, BudgetExceeded, BudgetShare, Consumer, GuardedStream, R
 pub use ceiling::Ceiling;
 use connection::idle::{ConnectionState, IdleMonitor, MonitoredConnection};
 pub use connection::peer::Peer;
+pub use connection::profiles::{PROFILE_EXPIRED, ProfileInUse, ProfilesInUse, expiry_check_delay};
 use connection::stream::WatchedStream;
 pub use connection::tls::{Tls, TlsFlags};
-use connection::{scheduler, tls, untrusted};
+use connection::{profiles, scheduler, tls, untrusted};
 pub use cors::parse_origin;
 pub use endless::{TooManyStreams, build_endless_response};
 pub use error::SecurityError;
@@ -276,7 +277,7 @@ fn add_listener(
                             () = stopping.notified() => return Ok(()),
                         };
                         let peer = Rc::clone(&stream.peer);
-                        // Serve the connection until it ends or its certificate is revoked.
+                        // Serve the connection until it ends or its certificate is revoked or expires.
                         let serving = pin!(async {
                             if is_http2 {
                                 Ok(Box::pin(worker.serve_http2(stream, stopping.notified())).await?)
@@ -287,9 +288,11 @@ fn add_listener(
                         let serving = pin!(wakeups::relayed(worker.inbox.clone(), serving));
                         let account = Account::new(ClientId::of_address(peer.address));
                         let (tls, reloads) = (worker.site.tls.as_ref(), worker.reloads.clone());
+                        let _tracked = tls.and_then(|tls| tls.track_connection(&peer));
                         tokio::select! {
                             biased;
                             () = tls::wait_until_connection_is_disallowed(tls, &peer, reloads) => Ok(()),
+                            () = profiles::wait_until_profile_has_expired(tls, &peer) => Ok(()),
                             () = guard::wait_until_source_is_disallowed(&worker.site, &peer) => Ok(()),
                             served = account.scope(scheduler::run_fairly(serving)) => served,
                         }

@@ -21,13 +21,13 @@ use crate::SecretError;
 /// The prefix of the organizational unit in a profile's certificate. It is followed by the user's credential version.
 pub const GENERATION: &str = "muster generation ";
 
-/// Certificates are backdated by a day and stay valid for at least a day, to allow for clock skew.
+/// Certificates are backdated by a day, to allow for clock skew.
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 /// The lifetime of a server certificate. A server issues itself a new certificate every day.
-const SERVER_DAYS: u32 = 30;
-/// The lifetime of the client certificate in a profile. It is long because an expiry would break applications
-/// unexpectedly. An operator revokes a profile that is no longer needed.
-const PROFILE_DAYS: u32 = 3_650;
+const SERVER_TTL: Duration = DAY.saturating_mul(30);
+/// The default and the maximum lifetime of a profile. It is long because nothing renews a profile, so an expiry would
+/// break applications unexpectedly. An operator revokes a profile that is no longer needed.
+pub const MAX_PROFILE_TTL: Duration = DAY.saturating_mul(3_650);
 
 /// A CA that is derived from a cluster secret, and issues server and client certificates.
 pub struct CertificateAuthority {
@@ -84,23 +84,34 @@ impl CertificateAuthority {
             "Muster server",
             ServerAuth,
             now,
-            SERVER_DAYS,
+            SERVER_TTL,
         )
     }
 
-    /// Issues a client certificate for `user`. Servers accept it as long as the user's credential version equals
-    /// `generation`.
+    /// Issues a client certificate for `user`. Servers accept it for `ttl`, by default and at most for
+    /// [`MAX_PROFILE_TTL`], as long as the user's credential version equals `generation`.
     ///
     /// # Errors
     /// When the system's random number generator fails.
-    pub fn issue_user_certificate(&self, user: &str, generation: &str) -> Result<IssuedCertificate, SecretError> {
+    pub fn issue_user_certificate(
+        &self,
+        user: &str,
+        generation: &str,
+        ttl: Option<Duration>,
+    ) -> Result<IssuedCertificate, SecretError> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::OrganizationalUnitName, format!("{GENERATION}{generation}"));
-        self.issue_certificate(params, user, ClientAuth, SystemTime::now(), PROFILE_DAYS)
+        self.issue_certificate(
+            params,
+            user,
+            ClientAuth,
+            SystemTime::now(),
+            ttl.unwrap_or(MAX_PROFILE_TTL).min(MAX_PROFILE_TTL),
+        )
     }
 
     pub(crate) fn issue_root_user_certificate(&self) -> Result<IssuedCertificate, SecretError> {
-        self.issue_certificate(CertificateParams::default(), ROOT, ClientAuth, SystemTime::now(), 1)
+        self.issue_certificate(CertificateParams::default(), ROOT, ClientAuth, SystemTime::now(), DAY)
     }
 
     fn issue_certificate(
@@ -109,14 +120,14 @@ impl CertificateAuthority {
         name: &str,
         purpose: ExtendedKeyUsagePurpose,
         now: SystemTime,
-        days: u32,
+        ttl: Duration,
     ) -> Result<IssuedCertificate, SecretError> {
         params.distinguished_name.push(DnType::CommonName, name);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![purpose];
         params.use_authority_key_identifier_extension = true;
         params.not_before = (now - DAY).into();
-        params.not_after = (now + days * DAY).into();
+        params.not_after = (now + ttl).into();
         let sign = |key| Ok(IssuedCertificate { certificate: params.signed_by(&key, &self.issuer)?, key });
         // rcgen's default is P-384, which makes a handshake several times slower and adds nothing under a P-256 CA.
         KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).and_then(sign).map_err(SecretError::from_certificate_error)
@@ -170,7 +181,7 @@ mod tests {
         let secrets = Secrets::generate(true).unwrap();
         let ca = secrets.signing_ca();
         let server = ca.issue_server_certificate(&[], SystemTime::now());
-        for issued in [server, ca.issue_user_certificate("ann", "1"), ca.issue_root_user_certificate()] {
+        for issued in [server, ca.issue_user_certificate("ann", "1", None), ca.issue_root_user_certificate()] {
             assert_eq!(issued.unwrap().key.algorithm(), &PKCS_ECDSA_P256_SHA256);
         }
     }

@@ -16,7 +16,7 @@ mod error;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use ca::{CertificateAuthority, GENERATION, IssuedCertificate};
+pub use ca::{CertificateAuthority, GENERATION, IssuedCertificate, MAX_PROFILE_TTL};
 pub use error::SecretError;
 use muster_cluster::keyring::{Change, Entry, Key, Keyring};
 use muster_common::text;
@@ -147,6 +147,12 @@ impl Secrets {
     /// secret.
     pub fn is_enforced(&self) -> bool {
         !self.keyring.accepts_plaintext()
+    }
+
+    /// Whether the next step of a rotation cuts off the profiles of the old secret. An open cluster that is being
+    /// secured has no such profiles.
+    pub fn awaits_new_profiles(&self) -> bool {
+        self.stage == Stage::Added && self.is_enforced()
     }
 
     /// All trusted CAs.

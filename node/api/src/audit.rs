@@ -1,4 +1,4 @@
-//! The audit log: administrative operations, denied administrative calls and failed logins.
+//! The audit log: administrative operations, denied calls and failed logins.
 //!
 //! ```text
 //! audit: the user "root" at 10.0.0.7 asked to add the role "web": done
@@ -8,22 +8,25 @@
 //! - No line contains a password, a token or the value of a key.
 //! - Lines that a client without permissions can cause are rate limited.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
 use muster_api::Key;
-use muster_common::rate_limit::LogRateLimit;
+use muster_api::users::{Access, KeyspaceKind};
+use muster_common::rate_limit::{LogRateLimit, Suppressed};
 use muster_listener::RemoteAddr;
-use muster_store::model::Author;
+use muster_store::model::Keys;
 use muster_store::model::auth::users::UserChange;
+use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::gate::{Caller, Denial};
 
 static FAILED_LOGINS: LogRateLimit = LogRateLimit::new();
-/// Rate-limits the audit log entries for denied calls by authenticated users. Unauthenticated clients have a separate
-/// limit, so that flooding the node cannot suppress these entries.
-static DENIED_USERS: LogRateLimit = LogRateLimit::new();
-static DENIED_UNAUTHENTICATED: LogRateLimit = LogRateLimit::new();
+/// The limits for denied calls, by user. One client that retries in a loop would otherwise hide the denials of all others.
+static DENIALS: Mutex<BTreeMap<Option<String>, LogRateLimit>> = Mutex::new(BTreeMap::new());
+/// More names than a cluster can have users. When [`DENIALS`] has this many, all limits start over.
+const MAX_DENIED_USERS: usize = 32_768;
 
 /// An administrative operation that a client requests through either API.
 #[derive(Debug)]
@@ -43,6 +46,11 @@ pub(super) enum Action<'a> {
         versions: u32,
     },
     PurgeVersions(&'a Key),
+    /// An operator releases a lock whose keys it may not write.
+    FreeLock {
+        name: &'a Key,
+        token: u64,
+    },
     /// Pauses automatic compaction while `muster revert` restores the keys under this prefix to an earlier revision.
     PauseRetention(&'a Key),
     RaiseRevision(u64),
@@ -53,6 +61,29 @@ pub(super) enum Action<'a> {
     },
     /// Transfers the leadership to this voter, or to any voter.
     TransferLeadership(Option<Uuid>),
+}
+
+/// The keys of a request, as the log shows them. The default is for a request without keys.
+#[derive(Default)]
+pub(super) struct LoggedKeys {
+    pub(super) keyspace: Option<&'static str>,
+    pub(super) key: Option<String>,
+    /// The text that follows the name of the call.
+    pub(super) suffix: String,
+}
+
+impl LoggedKeys {
+    pub(super) fn new(target: Option<&(Access, KeyspaceKind, Keys)>) -> Self {
+        let Some((_, space, keys)) = target else { return Self::default() };
+        let start = Key::from(keys.start().clone());
+        let kind = if matches!(keys, Keys::One(_)) { "key" } else { "keys from" };
+        let keyspace = match space {
+            KeyspaceKind::Kv => "kv",
+            KeyspaceKind::Ring => "ring",
+        };
+        let suffix = format!(", {kind} {:.200}", format!("{start:?}"));
+        Self { keyspace: Some(keyspace), key: Some(format!("{:.200}", start.to_string())), suffix }
+    }
 }
 
 impl Action<'_> {
@@ -73,6 +104,7 @@ impl Action<'_> {
             Self::ForgetRingData(id) => ("forget_ring_data", Some(id.to_string())),
             Self::KeepVersions { prefix, .. } => ("keep_versions", Some(prefix.to_string())),
             Self::PurgeVersions(key) => ("purge_versions", Some(key.to_string())),
+            Self::FreeLock { name, .. } => ("free_lock", Some(name.to_string())),
             Self::PauseRetention(prefix) => ("pause_retention", Some(prefix.to_string())),
             Self::RaiseRevision(revision) => ("raise_revision", Some(revision.to_string())),
             Self::RemoveMember(id) => ("remove_member", Some(id.to_string())),
@@ -98,6 +130,7 @@ impl Display for Action<'_> {
             Self::ForgetRingData(id) => write!(f, "forget the ring data of {id}"),
             Self::KeepVersions { prefix, versions } => write!(f, "keep {versions} versions under {prefix:?}"),
             Self::PurgeVersions(key) => write!(f, "purge the kept versions of {key:?}"),
+            Self::FreeLock { name, token } => write!(f, "free the lock {name:?} with the token {token}"),
             Self::PauseRetention(prefix) => write!(f, "keep the history for a revert of {prefix:?}"),
             Self::RaiseRevision(revision) => write!(f, "raise the revision to {revision}"),
             Self::RemoveMember(id) => write!(f, "remove the member {id}"),
@@ -114,8 +147,8 @@ fn user_change_name_and_subject(change: &UserChange) -> (&'static str, Option<St
         UserChange::Enable(false) => return ("disable_auth", None),
         UserChange::AddUser(user, _) => ("add_user", user),
         UserChange::DeleteUser(user) => ("delete_user", user),
-        UserChange::SetPassword(user, _) => ("set_password", user),
-        UserChange::GrantRole(user, _) => ("grant_role", user),
+        UserChange::SetPassword(user, _) | UserChange::SetOwnPassword(user, _) => ("set_password", user),
+        UserChange::GrantRole(user, _) | UserChange::GrantOperator(user) => ("grant_role", user),
         UserChange::RevokeRole(user, _) => ("revoke_role", user),
         UserChange::LogOut(user, _) => ("revoke_credentials", user),
         UserChange::AddRole(role) => ("add_role", role),
@@ -137,6 +170,13 @@ impl Caller {
         let result = operation.await;
         line.result = Some(result.as_ref().map(|_| ()).map_err(E::to_string));
         result
+    }
+
+    /// Logs it if an open stream of `method` lacks a permission. The observer of a request logs all other denials.
+    pub(super) fn audit_stream_denial(&self, method: &str, denial: &Denial) {
+        if denial.is_forbidden() {
+            log_denial(self.name(), self.address, method, None, denial);
+        }
     }
 }
 
@@ -177,15 +217,40 @@ pub(super) fn log_prefix_deletion(caller: &Caller, prefix: &Key, revision: u64, 
     );
 }
 
-/// Logs that `caller` was denied `method`, which requires root.
-pub(super) fn log_denial(caller: &Caller, method: impl Display, denial: &Denial) {
-    let limit = if caller.author == Author::Unproven { &DENIED_UNAUTHENTICATED } else { &DENIED_USERS };
-    let Some(suppressed) = limit.try_acquire() else { return };
+/// Logs a denied call. `target` has its first keys, because not every `reason` names the keys.
+pub(super) fn log_denial(
+    user: Option<&str>,
+    client: RemoteAddr,
+    method: impl Display,
+    target: Option<&(Access, KeyspaceKind, Keys)>,
+    reason: impl Display,
+) {
+    let Some(suppressed) = try_acquire_denial_line(user) else { return };
+    let LoggedKeys { keyspace, key, suffix } = LoggedKeys::new(target);
     log::warn!(
-        event = "audit", user = caller.name(), client = caller.address, method:%, outcome = "denied", error:% = denial,
-        suppressed;
-        "audit: {caller} was denied {method}: {denial}{suppressed}"
+        event = "audit", user, client, method:%, keyspace, key, outcome = "denied", error:% = reason, suppressed;
+        "audit: {} was denied {method}{suffix}: {reason}{suppressed}",
+        describe_client(user, client)
     );
+}
+
+fn try_acquire_denial_line(user: Option<&str>) -> Option<Suppressed> {
+    let mut limits = DENIALS.lock();
+    if limits.len() >= MAX_DENIED_USERS {
+        limits.clear();
+    }
+    limits.entry(user.map(str::to_owned)).or_default().try_acquire()
+}
+
+/// Names a client in a log message.
+pub(super) fn describe_client(user: Option<&str>, address: RemoteAddr) -> impl Display {
+    fmt::from_fn(move |f| {
+        match user {
+            Some(name) => write!(f, "the user {name:?}")?,
+            None => f.write_str("a client without a user")?,
+        }
+        address.map_or(Ok(()), |address| write!(f, " at {}", address.ip()))
+    })
 }
 
 /// Logs a wrong password for the user `name`, or an invalid token if there is no name.
@@ -200,6 +265,6 @@ pub(super) fn log_failed_login(client: RemoteAddr, name: Option<&str>) {
     log::warn!(
         event = "audit", client, action = "login", subject, outcome = "denied", error, suppressed;
         "audit: {} sent {sent}{suppressed}",
-        Caller::anonymous(client)
+        describe_client(None, client)
     );
 }

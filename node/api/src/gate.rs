@@ -6,7 +6,7 @@
 //!
 //! - Each check uses this node's current copy of the users, so a watch ends when its permission is revoked.
 //! - A request is checked again after each wait: for its body, for newer data, or for a lock.
-//! - A stream, a long poll or a wait for a lock ends when its token from `/login` expires.
+//! - A stream, a long poll or a wait for a lock ends when its profile or its token from `/login` expires.
 //! - A write to the log carries its [`Author`], and the replicas check it again when they
 //!   [apply](muster_store::model::auth::access) it.
 //! - A denial that clients would take as final is first [confirmed with the leader](super::denials).
@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_api::users::{Access, KeyspaceKind};
 use muster_common::fair::{self, ClientId};
-use muster_listener::{Peer, RemoteAddr, Tls};
+use muster_listener::{PROFILE_EXPIRED, Peer, RemoteAddr, Tls, expiry_check_delay};
 use muster_server::service::kv::Keyspace;
 use muster_store::model::auth::access::RequiredPermissions;
 use muster_store::model::auth::roles::{Grants, Permission};
@@ -45,8 +45,6 @@ use super::throttle::PasswordThrottle;
 /// How long a login waits for this node to apply the latest changes to users and roles. After this timeout, the login
 /// is checked against this node's possibly outdated copy of them, so that clients can log in without a leader.
 const USERS_SYNC_TIMEOUT: Duration = Duration::from_millis(250);
-/// How often a waiting call compares its token with the wall clock, which may jump. Events are checked one by one.
-const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The request size limit for a user who has no permissions.
 const MAX_UNPRIVILEGED_REQUEST: usize = 64 << 10;
 
@@ -55,6 +53,8 @@ const MAX_UNPRIVILEGED_REQUEST: usize = 64 << 10;
 pub(super) struct Caller {
     pub(super) author: Author,
     login: Option<Login>,
+    /// The Unix time at which the profile of the connection expires.
+    profile_expiry: Option<Duration>,
     pub(super) address: RemoteAddr,
 }
 
@@ -63,6 +63,8 @@ pub(super) struct Caller {
 pub(super) enum PrivilegeLevel {
     Anyone,
     User,
+    /// The built-in role `operator`, or root.
+    Operator,
     Root,
 }
 
@@ -75,6 +77,8 @@ pub(super) enum Denial {
     Forbidden(String),
     #[error("the token has expired; log in again")]
     TokenExpired,
+    #[error("{PROFILE_EXPIRED}")]
+    ProfileExpired,
     #[error("{0}")]
     Invalid(&'static str),
     #[error("too many logins are pending; retry a little later")]
@@ -94,6 +98,13 @@ pub(super) struct AuthGate {
     throttle: PasswordThrottle,
     failed_logins: AtomicU64,
     pub(super) tls: Option<Tls>,
+}
+
+impl Denial {
+    /// Whether the caller lacks a permission, and not valid credentials.
+    pub(super) fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Forbidden(_) | Self::Access(AccessError::Keys | AccessError::Lease(_)))
+    }
 }
 
 impl Caller {
@@ -138,6 +149,23 @@ impl Caller {
         })
     }
 
+    /// Returns the user's name if overviews must be limited to that user, and `None` for root and operators.
+    pub(super) fn unprivileged_name(&self, users: &Users) -> Result<Option<&str>, Denial> {
+        Ok(match self.rights(users)? {
+            Rights::OfUser(name) if !users.is_operator(name) => Some(name),
+            Rights::OfUser(_) | Rights::All => None,
+        })
+    }
+
+    /// Returns the denial for the moment when [`AuthGate::login_time_left`] is zero.
+    pub(super) fn expiry_denial(&self) -> Denial {
+        match (self.login.as_ref().and_then(Login::token_expiry), self.profile_expiry) {
+            (Some(token), Some(profile)) if token < profile => Denial::TokenExpired,
+            (_, Some(_)) => Denial::ProfileExpired,
+            (_, None) => Denial::TokenExpired,
+        }
+    }
+
     /// Returns the login if the client authenticated with a password.
     pub(super) fn password_login(&self) -> Option<&Login> {
         self.login.as_ref().filter(|login| login.was_made_with_password())
@@ -146,11 +174,7 @@ impl Caller {
 
 impl Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.name() {
-            Some(name) => write!(f, "the user {name:?}")?,
-            None => f.write_str("a client without a user")?,
-        }
-        self.address.map_or(Ok(()), |address| write!(f, " at {}", address.ip()))
+        audit::describe_client(self.name(), self.address).fmt(f)
     }
 }
 
@@ -213,6 +237,11 @@ impl AuthGate {
         peer: Option<&Peer>,
     ) -> Result<Caller, Denial> {
         let address = peer.and_then(|peer| peer.address);
+        // If the profile had expired before the handshake, only health checks get here.
+        let profile_expiry = peer.filter(|peer| peer.missing_credential.is_none()).and_then(|peer| peer.profile_expiry);
+        if profile_expiry.is_some_and(|expiry| self.keyspace.clock().now() >= expiry) {
+            return Err(Denial::ProfileExpired);
+        }
         // Without credentials, or while authentication is disabled, only the certificate identifies the client.
         let Some(credentials) = credentials.filter(|credentials| !credentials.is_empty() && self.is_auth_enabled())
         else {
@@ -223,7 +252,7 @@ impl AuthGate {
                 let _permit = self.authenticator.acquire_login_permit(address)?;
                 Box::pin(self.wait_briefly_for_user_changes()).await;
             }
-            return Ok(Caller { author, login: None, address });
+            return Ok(Caller { author, login: None, profile_expiry, address });
         };
         // Try the login cache first, because verifying a password is expensive.
         let login = match self.authenticator.lookup_cached_login(credentials, &self.users()) {
@@ -239,7 +268,7 @@ impl AuthGate {
             peer.mark_trusted();
         }
         let author = login.as_ref().map_or(Author::Unproven, Login::author);
-        Ok(Caller { author, login, address })
+        Ok(Caller { author, login, profile_expiry, address })
     }
 
     /// Marks the connection as [trusted](Peer::mark_trusted) if authentication is disabled, or if the client's
@@ -333,16 +362,11 @@ impl AuthGate {
         audit::log_failed_login(client, name);
     }
 
-    /// Like [`Self::check_privilege`], but writes an audit log entry if a call that requires root is denied.
-    pub(super) fn check_privilege_and_audit(
-        &self,
-        caller: &Caller,
-        level: PrivilegeLevel,
-        call: impl Display,
-    ) -> Result<(), Denial> {
+    /// Like [`Self::check_privilege`]. A denied administrative call is logged even if its caller is not authenticated.
+    pub(super) fn check_privilege_and_audit(&self, caller: &Caller, level: PrivilegeLevel) -> Result<(), Denial> {
         let allowed = self.check_privilege(caller, level);
-        if let (PrivilegeLevel::Root, Err(denial)) = (level, &allowed) {
-            audit::log_denial(caller, call, denial);
+        if let (PrivilegeLevel::Operator | PrivilegeLevel::Root, Err(denial)) = (level, &allowed) {
+            trace::record_denial(denial);
         }
         allowed
     }
@@ -357,10 +381,11 @@ impl AuthGate {
         }
     }
 
-    /// Returns how long the caller's token from `/login` stays valid, or `None` if no such token limits the caller.
-    pub(super) fn token_time_left(&self, caller: &Caller) -> Option<Duration> {
-        let left = self.authenticator.token_time_left(caller.login.as_ref()?)?;
-        self.is_auth_enabled().then_some(left)
+    /// Returns how long the caller's profile and token from `/login` stay valid, or `None` if it has neither.
+    pub(super) fn login_time_left(&self, caller: &Caller) -> Option<Duration> {
+        let token_expiry = caller.login.as_ref().and_then(Login::token_expiry).filter(|_| self.is_auth_enabled());
+        let expiry = token_expiry.into_iter().chain(caller.profile_expiry).min()?;
+        Some(expiry.saturating_sub(self.keyspace.clock().now()))
     }
 
     /// Checks that the caller has the given privilege level. From here on, the request is charged to a verified user.
@@ -368,13 +393,19 @@ impl AuthGate {
         if let Some(name) = caller.name() {
             trace::record_user(name);
         }
-        let rights = caller.rights(&self.users.borrow());
+        let users = self.users.borrow();
+        let rights = caller.rights(&users);
         let user = caller.name().filter(|_| rights.is_ok());
         fair::identify_client(user.map_or(ClientId::of_address(caller.address), ClientId::of_user));
         match (level, rights) {
             (PrivilegeLevel::Anyone, _) => Ok(()),
             (PrivilegeLevel::Root, Ok(Rights::OfUser(name))) => Err(root_required_denial(name)),
-            (PrivilegeLevel::User | PrivilegeLevel::Root, rights) => rights.map(drop),
+            (PrivilegeLevel::Operator, Ok(Rights::OfUser(name))) if !users.is_operator(name) => {
+                Err(Denial::Forbidden(format!(
+                    "this call needs the role `root` or the built-in role `operator`, which {name:?} does not have"
+                )))
+            }
+            (PrivilegeLevel::User | PrivilegeLevel::Operator | PrivilegeLevel::Root, rights) => rights.map(drop),
         }
     }
 
@@ -393,7 +424,7 @@ impl AuthGate {
         check_permission(&users.grants(name), name, Permission { access, space, keys: keys() })
     }
 
-    /// Returns the set of keys that the caller may read. Listings such as `/usage` and `/leases` are filtered by it.
+    /// Returns the set of keys that the caller may read.
     pub(super) fn readable_keys(&self, caller: &Caller, space: KeyspaceKind) -> Result<KeySet, Denial> {
         let users = self.users();
         Ok(match caller.rights(&users)? {
@@ -402,21 +433,29 @@ impl AuthGate {
         })
     }
 
+    /// Returns the set of keys whose names and sizes the caller may see in `/usage`, `/leases` and `/locks`.
+    pub(super) fn visible_keys(&self, caller: &Caller, space: KeyspaceKind) -> Result<KeySet, Denial> {
+        match caller.unprivileged_name(&self.users())? {
+            Some(_) => self.readable_keys(caller, space),
+            None => Ok(KeySet::union_of([&Keys::ALL])),
+        }
+    }
+
     /// Checks that the caller may read `keys` in the Raft-replicated keyspace.
     pub(super) fn check_read_access(&self, caller: &Caller, keys: &Keys) -> Result<(), Denial> {
         self.check_key_access(caller, Access::Read, KeyspaceKind::Kv, || keys.clone())
     }
 
-    /// Like [`Self::check_read_access`], for a call that may have waited for new data. Its token from `/login` must
-    /// still be valid.
+    /// Like [`Self::check_read_access`], for a call that may have waited for new data. Its profile and its token
+    /// from `/login` must still be valid.
     pub(super) fn check_token_and_read_access(&self, caller: &Caller, keys: &Keys) -> Result<(), Denial> {
         self.check_login_token(caller)?;
         self.check_read_access(caller, keys)
     }
 
-    /// Refuses a caller whose token from `/login` has expired since the call began.
+    /// Refuses a caller whose profile or token from `/login` has expired since the call began.
     pub(super) fn check_login_token(&self, caller: &Caller) -> Result<(), Denial> {
-        if self.token_time_left(caller) == Some(Duration::ZERO) { Err(Denial::TokenExpired) } else { Ok(()) }
+        if self.login_time_left(caller) == Some(Duration::ZERO) { Err(caller.expiry_denial()) } else { Ok(()) }
     }
 
     /// Checks that the caller may run `operation`. Keys attached to the operation's leases are not checked here. The
@@ -509,7 +548,7 @@ impl AuthGate {
         }
     }
 
-    /// Like [`Self::run_while_authorized`], but also cancels the wait when the caller's token from `/login` expires.
+    /// Like [`Self::run_while_authorized`], but also cancels the wait when the caller's profile or token expires.
     pub(super) async fn run_while_logged_in<T>(
         &self,
         caller: &Caller,
@@ -517,18 +556,39 @@ impl AuthGate {
         wait: impl Future<Output = T>,
     ) -> Result<T, Denial> {
         let mut wait = pin!(self.run_while_authorized(allow, wait));
-        while let Some(left) = self.token_time_left(caller) {
+        while let Some(left) = self.login_time_left(caller) {
             if left.is_zero() {
-                return Err(Denial::TokenExpired);
+                return Err(caller.expiry_denial());
             }
             tokio::select! {
                 biased;
                 result = &mut wait => return result,
                 // Boxed, so that the streams of other callers need no memory for a timer.
-                () = Box::pin(sleep(left.min(EXPIRY_CHECK_INTERVAL))) => {}
+                () = Box::pin(sleep(expiry_check_delay(left))) => {}
             }
         }
         wait.await
+    }
+
+    /// Replaces the password with which `login` was made. Each change rewrites all users, so it counts as a guess of a
+    /// password, and shares the limits of logins.
+    pub(super) async fn change_own_password(
+        &self,
+        caller: &Caller,
+        login: &Login,
+        password: String,
+        timeout: Duration,
+    ) -> Result<Result<(), WriteError>, Denial> {
+        let _permit = self.authenticator.acquire_login_permit(caller.address)?;
+        let hash = self.authenticator.hash_password(caller.address, password).await?;
+        if self.throttle.is_out_of_attempts(caller.address, &login.name) {
+            return Err(Denial::TooManyGuesses);
+        }
+        // The hash is salted, so setting the same password again counts again.
+        self.throttle.record_attempt(caller.address, &login.name, &hash, true);
+        let change = UserChange::SetOwnPassword(login.name.to_string(), Secrets::new(Some(hash)));
+        // With this author, the replicas refuse the change if the password has changed since it was verified.
+        Ok(self.change_users(&Caller { author: login.author(), ..caller.clone() }, vec![change], timeout).await)
     }
 
     /// Changes users or roles and writes an audit log entry. The caller must already be authorized.

@@ -141,6 +141,11 @@ impl Login {
         self.token.is_none()
     }
 
+    /// Returns the Unix time at which a token from `/login` expires, and `None` for any other login.
+    pub(super) fn token_expiry(&self) -> Option<Duration> {
+        self.token.as_ref()?.expires_at
+    }
+
     /// Whether the login used a token signed with a cluster secret that has since been removed by a rotation.
     pub(super) fn uses_retired_secret(&self) -> bool {
         let Some((file, name)) = self.token.as_ref().and_then(|token| token.signed_by.as_ref()) else { return false };
@@ -261,11 +266,6 @@ impl Authenticator {
             && self.check_token(&token.credentials, users).is_none()
     }
 
-    /// Returns how long a token from `/login` stays valid, and `None` for any other login.
-    pub(super) fn token_time_left(&self, login: &Login) -> Option<Duration> {
-        Some(login.token.as_ref()?.expires_at?.saturating_sub(self.clock.now()))
-    }
-
     /// Takes a permit that counts toward the limit on pending logins. The caller must acquire the permit before it
     /// waits for anything, and keep the permit until the credentials are verified.
     pub(super) fn acquire_login_permit(&self, client: RemoteAddr) -> Result<BudgetShare, Denial> {
@@ -335,12 +335,11 @@ impl Authenticator {
     }
 
     /// Hashes a new password.
-    pub(super) async fn hash_password(&self, password: String) -> Result<String, Denial> {
+    pub(super) async fn hash_password(&self, client: RemoteAddr, password: String) -> Result<String, Denial> {
         if !(1..=MAX_PASSWORD).contains(&password.len()) {
             return Err(Denial::Invalid("a password must have 1 to 72 bytes"));
         }
-        // Only administrators set passwords, so fairness between clients is not needed and all clients share one queue.
-        let permits = self.acquire_hashing_permits(None).await?;
+        let permits = self.acquire_hashing_permits(client).await?;
         let hashed = world::spawn_blocking(move || (bcrypt::hash(password, COST), permits)).await;
         hashed.ok().and_then(|(hash, _)| hash.ok()).ok_or(Denial::Overloaded)
     }

@@ -1,20 +1,19 @@
-//! Observes a request to either API. When the request ends, it is counted, and logged if it was slow.
+//! Observes a request to either API. When the request ends, it is counted, and logged if it was slow
+//! or denied.
 
 use std::cell::RefCell;
 use std::fmt::Display;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use muster_api::Key;
-use muster_api::users::KeyspaceKind;
 use muster_common::fair::{Account, ClientId};
 use muster_common::rate_limit::LogRateLimit;
 use muster_listener::RemoteAddr;
-use muster_store::model::Keys;
 use muster_store::trace;
 use muster_store::trace::Trace;
 
 use super::AppState;
+use super::audit::{self, LoggedKeys};
 
 static SLOW_REQUESTS: LogRateLimit = LogRateLimit::new();
 
@@ -42,6 +41,11 @@ impl<'a, C: Display> RequestObserver<'a, C> {
         self.account.clone().scope(trace::run_with_trace(self.trace.clone(), request))
     }
 
+    /// Like [`trace::record_denial`], once the request has returned.
+    pub(super) fn record_denial(&self, reason: &str) {
+        self.trace.borrow_mut().denial = Some(reason.to_owned());
+    }
+
     pub(super) fn elapsed(&self) -> Duration {
         self.began.elapsed()
     }
@@ -51,19 +55,8 @@ impl<'a, C: Display> RequestObserver<'a, C> {
         let (phase, phase_time) = trace.longest_phase();
         let (duration_ms, phase_ms) = (took.as_millis(), phase_time.as_millis());
 
-        let mut request = self.call.to_string();
-        let mut key = None;
-        let mut keyspace = None;
-        if let Some((_, space, keys)) = &trace.target {
-            let start = Key::from(keys.start().clone());
-            let kind = if matches!(keys, Keys::One(_)) { "key" } else { "keys from" };
-            request += &format!(", {kind} {:.200}", format!("{start:?}"));
-            key = Some(format!("{:.200}", start.to_string()));
-            keyspace = Some(match space {
-                KeyspaceKind::Kv => "kv",
-                KeyspaceKind::Ring => "ring",
-            });
-        }
+        let LoggedKeys { keyspace, key, suffix } = LoggedKeys::new(trace.target.as_ref());
+        let mut request = format!("{}{suffix}", self.call);
         if let Some(user) = &trace.user {
             request += &format!(", user {user:?}");
         }
@@ -85,6 +78,9 @@ impl<C: Display> Drop for RequestObserver<'_, C> {
         let took = self.is_timed.then(|| self.elapsed());
         if let Some(took) = took.filter(|took| *took >= self.app.slow_request) {
             self.log_slow_request(&mut trace, took);
+        }
+        if let Some(reason) = &trace.denial {
+            audit::log_denial(trace.user.as_deref(), self.client, &self.call, trace.target.as_ref(), reason);
         }
         self.app.activity.record_request(&trace, self.client, took, self.account.take_queued_time());
     }

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Weak;
 use std::time::{Duration, UNIX_EPOCH};
 
-use muster_api::cluster::Security;
-use muster_api::users::ROOT;
+use muster_api::cluster::{ProfileReport, ProfileUse, Security};
+use muster_api::users::{OPERATOR, ROOT, Scope};
 use muster_common::tasks::join_all;
 use muster_doctor::views::{NodeView, current_members};
-use muster_listener::Tls;
+use muster_listener::{ProfilesInUse, Tls};
 use muster_server::admin::AdminError;
 use muster_server::admin::inspector::InspectRequest;
 use muster_server::members::peer_filter::USERS_ADVICE;
@@ -64,6 +64,17 @@ pub(super) async fn change_users(
     if changes.contains(&UserChange::Enable(true)) && !app.gate.is_auth_enabled() {
         check_members_trust_each_other(app).await?;
     }
+    for change in &changes {
+        if let UserChange::Allow(role, permission) = change
+            && let Scope::Key(key) | Scope::Prefix(key) = permission.to_api_permission().keys
+            && key.as_bytes().ends_with(b"*")
+        {
+            log::warn!(
+                "{:.600}: the * is an ordinary character, not a wildcard",
+                format!("granting {key:?} to the role {role:?}")
+            );
+        }
+    }
     Ok(app.gate.change_users(caller, changes, timeout).await?)
 }
 
@@ -116,5 +127,20 @@ pub(super) fn security_status(app: &AppState) -> Security {
         reload_error: peers.reload_error.or_else(|| tls?.reload_error().map(|error| error.to_string())),
         certificate_seconds_left: expiry
             .map(|expiry| expiry.as_secs() as i64 - app.keyspace.clock().now().as_secs() as i64),
+        defines_operator_role: app.gate.users().roles.contains_key(OPERATOR),
+        profiles: tls.and_then(Tls::profiles_in_use).map(|in_use| report_valid_profiles(app, in_use)),
     }
+}
+
+/// Leaves out the profiles that are revoked or expired, because a rotation cannot cut them off.
+fn report_valid_profiles(app: &AppState, ProfilesInUse { is_complete, mut profiles }: ProfilesInUse) -> ProfileReport {
+    let (users, now) = (app.gate.users(), app.keyspace.clock().now());
+    profiles.retain(|profile| users.fingerprint(&profile.user) == Some(profile.generation) && now < profile.expires_at);
+    let uses = profiles.into_iter().map(|profile| ProfileUse {
+        user: profile.user,
+        old: profile.is_old,
+        open: profile.open,
+        latest_age_ms: profile.latest.elapsed().as_millis() as u64,
+    });
+    ProfileReport { complete: is_complete, uses: uses.collect() }
 }

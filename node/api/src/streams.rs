@@ -37,7 +37,7 @@ pub(crate) fn end_with<T: 'static>(
     items.boxed_local()
 }
 
-/// Waits until the caller's user is deleted, its credentials are revoked, or its token from `/login` expires. For a
+/// Waits until the caller's user is deleted, its credentials are revoked, or its profile or token expires. For a
 /// caller without a user, waits until authentication is enabled.
 pub(crate) async fn wait_until_login_ends(app: Arc<AppState>, caller: Caller) -> Denial {
     let allow = || caller.rights(&app.gate.users()).map(drop);

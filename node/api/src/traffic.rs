@@ -1,5 +1,5 @@
-//! Request counts by prefix and by client, for `muster status top`. Each row records its user, because users may see
-//! only their own rows.
+//! Request counts by prefix and by client, for `muster status top`. Each row records its user, because ordinary users
+//! may see only their own rows.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use muster_api::usage::{ClientTraffic, MAX_ROWS, MAX_TRAFFIC_DEPTH, PrefixTraffic, Requests, Traffic};
 use muster_api::users::KeyspaceKind;
-use muster_store::model::Rights;
 use muster_store::model::tally::{Group, Tally, directory_prefix_lengths};
 use serde::{Deserialize, Serialize};
 
@@ -93,13 +92,10 @@ impl TrafficRows {
         series
     }
 
-    /// Returns the rows that a caller with `rights` may see, grouped by prefixes of up to `depth` directories. `silent`
+    /// Returns the rows of `only_user`, or else all rows, grouped by prefixes of up to `depth` directories. `silent`
     /// lists the nodes that did not report their traffic.
-    pub(super) fn visible_traffic(&self, rights: &Rights<'_>, depth: usize, silent: Vec<String>) -> Traffic {
-        let is_visible = |user: &Option<String>| match rights {
-            Rights::All => true,
-            Rights::OfUser(name) => user.as_deref() == Some(name),
-        };
+    pub(super) fn visible_traffic(&self, only_user: Option<&str>, depth: usize, silent: Vec<String>) -> Traffic {
+        let is_visible = |user: &Option<String>| only_user.is_none() || user.as_deref() == only_user;
         let mut prefix_counts = Tally::default();
         for (row, requests) in self.prefix_counts.iter().filter(|(row, _)| is_visible(&row.user)) {
             prefix_counts.add(
@@ -118,7 +114,12 @@ impl TrafficRows {
             address: row.address.map(|address| address.to_string()),
             requests,
         });
-        Traffic { prefixes: prefixes.take(MAX_ROWS).collect(), clients: clients.take(MAX_ROWS).collect(), silent }
+        Traffic {
+            prefixes: prefixes.take(MAX_ROWS).collect(),
+            clients: clients.take(MAX_ROWS).collect(),
+            silent,
+            only_user: only_user.map(str::to_owned),
+        }
     }
 }
 
@@ -161,7 +162,7 @@ mod tests {
             counter.record_request(None, None, KeyspaceKind::Kv, key.as_bytes(), true, Duration::ZERO);
         }
         let rows = counter.into_rows();
-        let shown = |depth| rows.visible_traffic(&Rights::All, depth, Vec::new()).prefixes;
+        let shown = |depth| rows.visible_traffic(None, depth, Vec::new()).prefixes;
         assert_eq!(shown(1)[0].requests.reads, 20_000.0);
         assert_eq!(shown(2)[1].prefix, "users/hot/");
         assert_eq!(shown(2)[1].requests.reads, 1_000.0);

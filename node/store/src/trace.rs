@@ -93,6 +93,8 @@ pub struct Trace {
     pub user: Option<String>,
     /// The first key or key range that the request accessed, with the kind of access and the keyspace.
     pub target: Option<(Access, KeyspaceKind, Keys)>,
+    /// Why the request was denied, for the audit log.
+    pub denial: Option<String>,
     phase: Phase,
     since: Instant,
     spent: [Duration; Phase::ALL.len()],
@@ -105,7 +107,14 @@ pub struct PhaseGuard(Option<Phase>);
 impl Trace {
     /// Creates the trace of a request that arrived at `began`.
     pub fn new(began: Instant) -> Self {
-        Self { user: None, target: None, phase: Phase::Processing, since: began, spent: Default::default() }
+        Self {
+            user: None,
+            target: None,
+            denial: None,
+            phase: Phase::Processing,
+            since: began,
+            spent: Default::default(),
+        }
     }
 
     /// Returns the phase in which the request has spent the most time so far, and that time.
@@ -156,6 +165,11 @@ pub fn record_accessed_keys(target: impl FnOnce() -> Option<(Access, KeyspaceKin
             trace.target = target();
         }
     });
+}
+
+/// Records why the request is denied.
+pub fn record_denial(reason: impl ToString) {
+    with_current_trace(|trace| trace.denial = Some(reason.to_string()));
 }
 
 fn with_current_trace<T>(change: impl FnOnce(&mut Trace) -> T) -> Option<T> {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::lease::Lease;
 use super::watch::Watch;
 use super::write::CallFuture;
-use crate::api::kv::Value;
+use crate::api::kv::{DeleteResponse, Value};
 use crate::api::lease::{AcquireRequest, Holder, lock_prefix};
 use crate::api::quantity::Span;
 use crate::api::txn::Condition;
@@ -102,6 +102,20 @@ impl Client {
     /// - The [common errors](Error#common-errors).
     pub async fn holder(&self, name: impl Into<Key>) -> Result<Option<Holder>, Error> {
         self.send_read(RequestTarget::new(lock_path(&name.into())?), Destination::Leader).await?.parse_json_if_found()
+    }
+
+    /// Releases a lock for whichever client holds it, or waits for it, with this fencing token. That client's lease
+    /// stays. Use it for a stuck lock; a holder calls [`Lock::release`].
+    ///
+    /// # Errors
+    /// - [`ErrorCode::NotFound`] if no client has this token.
+    /// - [`ErrorCode::Forbidden`] unless the user may take the lock, or has the role `operator`.
+    /// - The errors of [`Self::holder`].
+    pub async fn release_lock(&self, name: impl Into<Key>, token: u64) -> Result<DeleteResponse, Error> {
+        let target = RequestTarget::new(lock_path(&name.into())?).with_query("token", token).into_string();
+        let request =
+            Request { method: Method::DELETE, is_write: true, may_wait_on_node: true, ..Request::get(target) };
+        self.send_with_retries(&request, Destination::Leader, None).await?.parse_json(true)
     }
 
     /// Returns the election of this name. `client/examples/election.rs` shows its use.
@@ -224,7 +238,7 @@ impl LockBuilder {
 
             // `LockHeld` means that the lock is still taken, and `NotFound` that the lease has ended.
             let code = error.as_ref().and_then(Error::code);
-            // The old token has expired during the poll. The lease keeps its position in the queue.
+            // The old token or profile has expired during the poll. The lease keeps its position in the queue.
             if code == Some(ErrorCode::Unauthenticated) && login != self.client.shared.transport.login() {
                 continue;
             }

@@ -7,7 +7,7 @@ use reqwest::Method;
 use super::cluster::Admin;
 #[cfg(doc)]
 use crate::api::ErrorCode;
-use crate::api::users::{Change, Token, TokenRequest, Users};
+use crate::api::users::{Change, Identity, PasswordChange, Token, TokenRequest, Users};
 use crate::http::client::Client;
 use crate::http::credentials::Login;
 use crate::http::error::Error;
@@ -15,7 +15,7 @@ use crate::http::routing::routes::Destination;
 use crate::http::transport::Request;
 
 impl Admin<'_> {
-    /// Returns the users and roles. Without the role `root`, it returns only this client's user and that user's roles.
+    /// Returns the users and roles. Without the role `root` or `operator`, it returns only this client's user and that user's roles.
     ///
     /// # Errors
     /// Only the [common errors](Error#common-errors).
@@ -30,6 +30,7 @@ impl Admin<'_> {
     /// - [`ErrorCode::BadRequest`] for an invalid name or password, or an empty range of keys.
     /// - [`ErrorCode::Conflict`] if the user or role already exists, or the change would leave the cluster without a
     ///   `root` user.
+    /// - [`ErrorCode::UpgradePending`] for a grant of the built-in role `operator` before the upgrade to 6.0 is finalized.
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn change_users(self, change: &Change) -> Result<(), Error> {
         self.client.post_admin_request("/users".to_owned(), change).await
@@ -45,6 +46,26 @@ impl Client {
     /// [`Error::Invalid`] if the token has characters that no token has.
     pub fn set_token(&self, token: impl Into<String>) -> Result<(), Error> {
         self.shared.transport.set_login(&Login::Token(token.into()))
+    }
+
+    /// Returns this client's user, and what that user may do.
+    ///
+    /// # Errors
+    /// [`ErrorCode::NotFound`] from a node of release 5.0, and the [common errors](Error#common-errors).
+    pub async fn identity(&self) -> Result<Identity, Error> {
+        self.get_json("/whoami").await
+    }
+
+    /// Changes the password of this client's own user. That revokes all of the user's profiles and tokens, so build a
+    /// new client afterwards. The call is not repeated after an unknown outcome.
+    ///
+    /// # Errors
+    /// - [`ErrorCode::Forbidden`] if `current` is wrong.
+    /// - [`ErrorCode::BadRequest`] unless `new` has 1 to 72 bytes.
+    /// - [`ErrorCode::Conflict`] if authentication is disabled.
+    /// - [`ErrorCode::UpgradePending`] before the upgrade to 6.0 is finalized, and the [common errors](Error#common-errors).
+    pub async fn change_password(&self, current: impl Into<String>, new: impl Into<String>) -> Result<(), Error> {
+        self.post_admin_request("/password".to_owned(), &PasswordChange::new(current.into(), new.into())).await
     }
 
     /// Exchanges this client's password for a token that is valid for `ttl`; `None`: for 12 hours.

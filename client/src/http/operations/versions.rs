@@ -9,23 +9,13 @@ use super::read::Freshness;
 #[cfg(doc)]
 use crate::api::ErrorCode;
 use crate::api::Key;
-use crate::api::users::Identity;
 use crate::api::versions::{PurgeRequest, PurgeResponse, RuleRequest, Rules};
+#[cfg(doc)]
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
 use crate::http::transport::Request;
 use crate::http::transport::target::RequestTarget;
-
-impl Client {
-    /// Returns who this client is, and what it may do.
-    ///
-    /// # Errors
-    /// [`ErrorCode::NotFound`] from a node of release 5.0, and the [common errors](Error#common-errors).
-    pub async fn identity(&self) -> Result<Identity, Error> {
-        self.get_json("/whoami").await
-    }
-}
 
 impl Admin<'_> {
     /// Returns the rules that keep versions. Without the role `root`, it returns those that concern the user's keys.

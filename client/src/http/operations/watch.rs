@@ -2,12 +2,14 @@
 
 use std::future::IntoFuture;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::stream::{BoxStream, try_unfold};
 use futures_util::{Stream, StreamExt};
+use rustls::sign::CertifiedKey;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
@@ -46,8 +48,8 @@ pub struct WatchBuilder {
 ///
 /// The watch reconnects by itself, to any node and for as long as it takes. It ends only after yielding an error:
 /// [`Error::Compacted`] if it has fallen behind the history, [`Error::ClusterReplaced`], or a permanent refusal such as
-/// [`ErrorCode::Forbidden`]. When its token expires, it resumes with the one from [`Client::set_token`], or else ends
-/// with [`ErrorCode::Unauthenticated`].
+/// [`ErrorCode::Forbidden`]. When its token or its profile expires, it resumes with the token from
+/// [`Client::set_token`] or with the profile's new files, or else ends with [`ErrorCode::Unauthenticated`].
 ///
 /// ```no_run
 /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
@@ -108,6 +110,8 @@ struct WatchConnection {
     received: usize,
     /// Whether the previous progress notification reported that the node has no leader.
     reported_no_leader: bool,
+    /// The client's certificate when the connection was opened.
+    certificate: Option<Arc<CertifiedKey>>,
 }
 
 /// Why a watch abandons its connection and reconnects.
@@ -259,10 +263,12 @@ impl ReconnectingWatch {
             };
             match self.receive_message(&mut connection).await? {
                 Ok(message) => {
-                    self.connection = Some(connection);
+                    // Move to a new profile, so that a rotation of the secret need not wait for this watch.
+                    let is_outdated = self.client.shared.transport.has_new_certificate(connection.certificate.as_ref());
+                    self.connection = (!is_outdated).then_some(connection);
                     return Ok(message);
                 }
-                // The node is healthy, and the client may have a new token.
+                // The node is healthy, and the client may have a new token or profile.
                 Err(DisconnectReason::LoginEnded) => sleep(RECONNECT_DELAY).await,
                 Err(why) => {
                     log::info!("watch disconnected from {}: {why}", connection.endpoint);
@@ -291,6 +297,7 @@ impl ReconnectingWatch {
                 None => Freshness::LOCAL.to_request(target, &self.client),
             };
             let request = Request { may_wait_on_node: true, streams_response: true, ..request };
+            let certificate = self.client.shared.transport.certificate();
             let error = match self.client.send_with_retries(&request, Destination::Any, None).await {
                 Ok(mut response) => match response.body_stream.take() {
                     Some(body) => {
@@ -305,6 +312,7 @@ impl ReconnectingWatch {
                             searched: 0,
                             received: 0,
                             reported_no_leader: false,
+                            certificate,
                         });
                     }
                     None => response.into_error(false, ServerKind::Node),

@@ -21,6 +21,8 @@ use bytes::Bytes;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
 use reqwest::{Method, StatusCode};
 use rustls::ClientConfig;
+use rustls::pki_types::CertificateDer;
+use rustls::sign::CertifiedKey;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
@@ -36,7 +38,7 @@ use self::target::{append_query_param, trial_path};
 use crate::api::{ErrorBody, ErrorCode, FailureKind, Outcome, header};
 use crate::http::builder::DEDUP_WINDOW;
 use crate::http::clock::ClockReading;
-use crate::http::credentials::{Credentials, Login};
+use crate::http::credentials::{CertificateFiles, Credentials, Login};
 use crate::http::error::Error;
 use crate::http::race::first_success;
 use crate::http::routing::routes::{Endpoint, MAX_ENDPOINTS};
@@ -52,6 +54,9 @@ const REGISTRY_PORT: u16 = 8080;
 pub(crate) struct Transport {
     pools: Arc<Mutex<HashMap<String, Arc<Pool>>>>,
     tls: Arc<ClientConfig>,
+    certificate: Option<CertificateFiles>,
+    /// The certificate with which the idle connections were opened.
+    pooled_certificate: Arc<Mutex<Option<Arc<CertifiedKey>>>>,
     lookup: Lookup,
     connect_timeout: Duration,
     attempt_timeout: Duration,
@@ -63,6 +68,13 @@ pub(crate) struct Transport {
     registries_need_tls: bool,
     /// The value of the `Authorization` header.
     authorization: Arc<Mutex<Option<HeaderValue>>>,
+}
+
+/// A client's credentials at one moment, for noticing that they have been replaced.
+#[derive(PartialEq, Eq)]
+pub(crate) struct CurrentLogin {
+    authorization: Option<HeaderValue>,
+    certificate: Option<Vec<CertificateDer<'static>>>,
 }
 
 /// A request, without the address of a node.
@@ -215,9 +227,12 @@ impl Transport {
         credentials: &Credentials,
         first: Option<&str>,
     ) -> Result<Self, Error> {
+        let (tls, certificate) = credentials.load_tls()?;
         Ok(Self {
             pools: Arc::default(),
-            tls: Arc::new(credentials.tls()?),
+            tls: Arc::new(tls),
+            certificate,
+            pooled_certificate: Arc::default(),
             lookup: system_lookup,
             connect_timeout,
             attempt_timeout,
@@ -238,9 +253,21 @@ impl Transport {
         Ok(())
     }
 
-    /// Returns the current password or token, for noticing that the application has replaced it.
-    pub(crate) fn login(&self) -> Option<HeaderValue> {
-        self.authorization.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn login(&self) -> CurrentLogin {
+        CurrentLogin {
+            authorization: self.authorization.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            certificate: self.certificate().map(|current| current.cert.clone()),
+        }
+    }
+
+    /// Returns the certificate from the profile or the files, as new connections present it.
+    pub(crate) fn certificate(&self) -> Option<Arc<CertifiedKey>> {
+        self.certificate.as_ref().map(|certificate| certificate.current())
+    }
+
+    /// Returns whether the files have changed since [`Self::certificate`] returned `earlier`.
+    pub(crate) fn has_new_certificate(&self, earlier: Option<&Arc<CertifiedKey>>) -> bool {
+        self.certificate().as_ref().map(Arc::as_ptr) != earlier.map(Arc::as_ptr)
     }
 
     /// Parses a node's address that the user has configured.
@@ -349,6 +376,12 @@ impl Transport {
 
     fn pool(&self, endpoint: &str) -> Arc<Pool> {
         let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        // A connection keeps its certificate, which may soon expire or be rotated out.
+        let mut pooled = self.pooled_certificate.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.has_new_certificate(pooled.as_ref()) {
+            *pooled = self.certificate();
+            pools.values().for_each(|pool| pool.close_all_idle());
+        }
         if let Some(pool) = pools.get(endpoint) {
             return pool.clone();
         }

@@ -86,6 +86,10 @@ impl Pool {
         self.lock_clients().remove(&address);
     }
 
+    pub(super) fn close_all_idle(&self) {
+        self.lock_clients().clear();
+    }
+
     fn lock_clients(&self) -> MutexGuard<'_, HashMap<SocketAddr, AddressClient>> {
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
         clients.retain(|_, client| client.last_used.elapsed() < MAX_IDLE_TIME);

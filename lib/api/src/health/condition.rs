@@ -147,6 +147,7 @@ codes! {
         OPEN_CLUSTER = "open_cluster",
         HALF_SECURED = "half_secured",
         ROTATION_UNFINISHED = "rotation_unfinished",
+        OPERATOR_ROLE_DEFINED = "operator_role_defined",
     }
 }
 

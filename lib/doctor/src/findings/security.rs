@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use muster_api::cluster::Security;
 
 use super::{Code, Evidence, Level, Report, node_statuses};
+use crate::OldProfiles;
 use crate::words::format_count;
 
 const DAY: i64 = 24 * 3_600;
@@ -28,7 +29,14 @@ impl Report<'_> {
                     .note("the cluster is open: any host in its allowed networks can read and write", ADVICE),
             );
         }
-        self.check_rotation(&nodes);
+        self.check_rotation(&nodes, &OldProfiles::from_statuses(node_statuses(evidence)));
+        if nodes.iter().any(|(_, node)| node.defines_operator_role) {
+            self.add(Code::OPERATOR_ROLE_DEFINED.note(
+                "this cluster has an ordinary role named operator, so the built-in role of that name is unavailable",
+                "To use the built-in role, move the permissions to another role, run `muster role del operator`, and \
+                 grant operator again.",
+            ));
+        }
         for (name, node) in nodes {
             if let Some(error) = &node.reload_error {
                 self.add(
@@ -61,7 +69,7 @@ impl Report<'_> {
     }
 
     /// Reports how far each node is in a rotation of the secret.
-    fn check_rotation(&mut self, nodes: &[(&str, &Security)]) {
+    fn check_rotation(&mut self, nodes: &[(&str, &Security)], old: &OldProfiles<'_>) {
         let mut nodes_by_secrets: BTreeMap<&[String], Vec<&str>> = BTreeMap::new();
         for (name, node) in nodes {
             nodes_by_secrets.entry(&node.secrets).or_default().push(name);
@@ -76,10 +84,14 @@ impl Report<'_> {
                 "Copy the newest secret file to all nodes.",
             ));
         } else if nodes_by_secrets.keys().any(|secrets| secrets.len() > 1) {
-            self.add(
-                Code::ROTATION_UNFINISHED
-                    .warning("the rotation of the secret is not finished", "Continue with `muster secret rotate`."),
-            );
+            let mut what = "the rotation of the secret is not finished".to_owned();
+            let mut advice = "Continue with `muster secret rotate`.".to_owned();
+            let users = Vec::from_iter(old.connected.union(&old.last_seen).map(|user| format!("{user:?}")));
+            if !users.is_empty() {
+                what += &format!(", and these users still have old profiles: {}", users.join(", "));
+                advice.insert_str(0, "Replace them with `muster user profile`. ");
+            }
+            self.add(Code::ROTATION_UNFINISHED.warning(what, advice));
         }
     }
 

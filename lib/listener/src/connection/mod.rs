@@ -3,6 +3,7 @@
 mod buffers;
 pub(crate) mod idle;
 pub(crate) mod peer;
+pub(crate) mod profiles;
 pub(crate) mod scheduler;
 pub(crate) mod stream;
 pub(crate) mod tls;

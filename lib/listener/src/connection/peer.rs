@@ -20,6 +20,8 @@ pub struct Peer {
     /// The version of the user's credentials for which the certificate was issued. It is set only for certificates from
     /// `muster user profile`.
     pub generation: Option<u64>,
+    /// The Unix time at which that profile expires. Other certificates are checked only in the handshake.
+    pub profile_expiry: Option<Duration>,
     /// The common name of the CA that signed the certificate.
     pub(crate) issuer: Option<String>,
     /// The error message to send if the connection lacks TLS or a required certificate. Such a client may use only
@@ -35,7 +37,7 @@ impl Peer {
         Self { address, ..Self::default() }
     }
 
-    /// Reads the client's identity from a verified certificate.
+    /// Reads the client's identity from its certificate.
     pub(crate) fn set_identity_from_certificate(&mut self, der: &[u8]) {
         let Ok(certificate) = Certificate::from_der(der) else { return };
         let subject = certificate.tbs_certificate().subject();
@@ -49,8 +51,14 @@ impl Peer {
             .map(|attribute| attribute.ok().flatten().map(|text| text.value().into_owned()));
         let generation = unit.as_deref().and_then(|unit| unit.strip_prefix(GENERATION));
         self.generation = generation.map(|digits| u64::from_str_radix(digits, 16).unwrap_or(0));
+        self.profile_expiry = generation.map(|_| certificate.tbs_certificate().validity().not_after.to_unix_duration());
         self.name = name;
         self.issuer = issuer;
+    }
+
+    /// Whether the client has a profile that is no longer valid at the Unix time that `now` returns.
+    pub fn has_expired_profile(&self, now: impl FnOnce() -> Duration) -> bool {
+        self.profile_expiry.is_some_and(|expiry| now() >= expiry)
     }
 
     /// Whether the certificate alone identifies the client as root, as it does for holders of the cluster secret. A

@@ -33,6 +33,7 @@ use tokio_util::either::Either;
 use x509_cert::Certificate;
 use x509_cert::der::Decode;
 
+use super::profiles::{AcceptExpiredProfiles, PROFILE_EXPIRED, ProfileTracker, ProfilesInUse, TrackedConnection};
 use crate::SiteConfig;
 use crate::{Peer, SecurityError};
 
@@ -48,6 +49,7 @@ const NEEDS_TLS_AND_CREDENTIALS: &str = "this server needs TLS and credentials; 
     for a browser, or https:// in other clients";
 
 static FAILED_HANDSHAKES: LogRateLimit = LogRateLimit::new();
+static EXPIRED_PROFILES: LogRateLimit = LogRateLimit::new();
 
 /// The TLS flags.
 #[derive(Args, Debug, Clone, Default, PartialEq, Eq)]
@@ -91,6 +93,7 @@ pub struct TlsFlags {
 pub struct Tls {
     setup: Arc<Reloading<CertificateFiles>>,
     secret: Option<SecretFile>,
+    profiles: Option<Arc<ProfileTracker>>,
     /// The names for the certificates that the server signs with the secret.
     names: Arc<[String]>,
     needs_certificate: bool,
@@ -149,6 +152,7 @@ impl TlsFlags {
             return Err(SecurityError::IncompleteTlsFlags);
         }
         let tls = Tls {
+            profiles: secret.clone().map(|secret| Arc::new(ProfileTracker::new(secret))),
             secret,
             setup: Arc::new(Reloading::new(paths.collect(), move || flags.read_certificate_files())?),
             names: names.into(),
@@ -217,6 +221,21 @@ impl Tls {
     /// The cluster's secret, if the server has it.
     pub fn secret(&self) -> Option<&SecretFile> {
         self.secret.as_ref()
+    }
+
+    /// Returns who uses which profile, or `None` unless a rotation of the secret is between its first two steps.
+    pub fn profiles_in_use(&self) -> Option<ProfilesInUse> {
+        self.profiles.as_ref()?.profiles_in_use()
+    }
+
+    /// Counts a connection for [`Self::profiles_in_use`] until the result is dropped.
+    pub(crate) fn track_connection(&self, peer: &Peer) -> Option<TrackedConnection> {
+        self.profiles.as_ref()?.track(peer)
+    }
+
+    /// The current time on the clock that validates certificates.
+    pub(crate) fn unix_time(&self) -> Duration {
+        self.clock.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
     }
 
     /// The host names and addresses of the server.
@@ -309,7 +328,7 @@ impl Tls {
         };
         let mut config = ServerConfig::builder_with_details(tls::crypto_provider(), self.clock.clone())
             .with_safe_default_protocol_versions()?
-            .with_client_cert_verifier(clients)
+            .with_client_cert_verifier(Arc::new(AcceptExpiredProfiles(clients)))
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
         // Prefer HTTP/2, because a proxy that offers both protocols may forward gRPC calls, which need it.
         config.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
@@ -352,6 +371,17 @@ pub(crate) async fn accept_with_optional_tls(site: &SiteConfig, stream: TcpStrea
     match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
         Some(certificate) => peer.set_identity_from_certificate(certificate),
         None => peer.missing_credential = tls.needs_certificate.then_some("this server needs a client certificate"),
+    }
+    if peer.has_expired_profile(|| tls.unix_time()) {
+        let user = peer.name.take().unwrap_or_default();
+        peer.missing_credential = Some(PROFILE_EXPIRED);
+        if let Some(suppressed) = EXPIRED_PROFILES.try_acquire() {
+            log::warn!(
+                event = "profile_expired", user, client:%, suppressed;
+                "the user {user:?} at {} connected with an expired profile{suppressed}",
+                client.ip()
+            );
+        }
     }
     Ok((Either::Right(Box::new(stream)), peer))
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_api::users::{Access, KeyspaceKind, ROOT};
+use muster_api::users::{Access, KeyspaceKind, OPERATOR, ROOT};
 use muster_etcd_wire::messages::{
     AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Done, Empty, NameRequest, PermissionType,
     RoleGetResponse, RoleRequest, RolesResponse, UsersResponse, {self as pb},
@@ -46,14 +46,13 @@ pub(super) async fn authenticate(call: &Call, request: AuthenticateRequest) -> R
     })
 }
 
-/// Handles `UserGet`. A user without the root role may query only their own account.
+/// Handles `UserGet`. An ordinary user may query only their own account.
 pub(super) async fn get_user(call: &Call, request: NameRequest) -> Result<RolesResponse, Status> {
     call.app.keyspace.ensure_linearizable(Instant::now() + call.timeout).await.map_err(to_status)?;
     let is_own = call.caller.name() == Some(&request.name);
     call.app.gate.check_privilege_and_audit(
         &call.caller,
-        if is_own { PrivilegeLevel::User } else { PrivilegeLevel::Root },
-        "UserGet",
+        if is_own { PrivilegeLevel::User } else { PrivilegeLevel::Operator },
     )?;
     let roles = call.app.gate.users().users.get(&request.name).ok_or(Status::NO_USER)?.roles.iter().cloned().collect();
     Ok(RolesResponse { header: call.current_header(), roles })
@@ -62,11 +61,11 @@ pub(super) async fn get_user(call: &Call, request: NameRequest) -> Result<RolesR
 /// Handles `UserList`.
 pub(super) async fn list_users(call: &Call, _: Empty) -> Result<UsersResponse, Status> {
     call.app.gate.wait_briefly_for_user_changes().await;
-    call.app.gate.check_privilege(&call.caller, PrivilegeLevel::Root)?;
+    call.app.gate.check_privilege(&call.caller, PrivilegeLevel::Operator)?;
     Ok(UsersResponse { header: call.current_header(), users: call.app.gate.users().users.keys().cloned().collect() })
 }
 
-/// Handles `RoleGet`. A user without the root role may query only the roles that they have.
+/// Handles `RoleGet`. An ordinary user may query only the roles that they have.
 pub(super) async fn get_role(call: &Call, RoleRequest { role }: RoleRequest) -> Result<RoleGetResponse, Status> {
     call.app.keyspace.ensure_linearizable(Instant::now() + call.timeout).await.map_err(to_status)?;
     let users = call.app.gate.users();
@@ -74,9 +73,11 @@ pub(super) async fn get_role(call: &Call, RoleRequest { role }: RoleRequest) -> 
         call.caller.name().and_then(|name| users.users.get(name)).is_some_and(|user| user.roles.contains(&role));
     call.app.gate.check_privilege_and_audit(
         &call.caller,
-        if is_own { PrivilegeLevel::User } else { PrivilegeLevel::Root },
-        "RoleGet",
+        if is_own { PrivilegeLevel::User } else { PrivilegeLevel::Operator },
     )?;
+    if role == OPERATOR && users.has_operator() {
+        return Ok(RoleGetResponse { header: call.current_header(), perm: Vec::new() });
+    }
     let permissions = users
         .roles
         .get(&role)
@@ -96,7 +97,7 @@ pub(super) async fn get_role(call: &Call, RoleRequest { role }: RoleRequest) -> 
 /// Handles `RoleList`.
 pub(super) async fn list_roles(call: &Call, _: Empty) -> Result<RolesResponse, Status> {
     call.app.gate.wait_briefly_for_user_changes().await;
-    call.app.gate.check_privilege(&call.caller, PrivilegeLevel::Root)?;
+    call.app.gate.check_privilege(&call.caller, PrivilegeLevel::Operator)?;
     Ok(RolesResponse { header: call.current_header(), roles: call.app.gate.users().roles.keys().cloned().collect() })
 }
 
@@ -127,7 +128,7 @@ pub(super) async fn change_users_or_roles(call: &Call, method: Method, request: 
         Method::UserDelete => UserChange::DeleteUser(codec.decode::<NameRequest>(request)?.name),
         Method::UserGrantRole => {
             let pb::UserGrantRoleRequest { user, role } = codec.decode(request)?;
-            UserChange::GrantRole(user, role)
+            call.app.gate.users().change_to_grant(user, role)
         }
         Method::UserRevokeRole => {
             let pb::UserRevokeRoleRequest { name, role } = codec.decode(request)?;
@@ -161,7 +162,7 @@ pub(super) async fn change_users_or_roles(call: &Call, method: Method, request: 
 async fn build_user_secrets(call: &Call, password: String, hash: &str) -> Result<Secrets, Status> {
     Ok(Secrets::new(match (password.is_empty(), hash.is_empty()) {
         (_, false) => Some(login::parse_password_hash(hash)?),
-        (false, true) => Some(call.app.gate.authenticator.hash_password(password).await?),
+        (false, true) => Some(call.app.gate.authenticator.hash_password(call.caller.address, password).await?),
         (true, true) => None,
     }))
 }

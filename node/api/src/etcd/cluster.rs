@@ -94,7 +94,7 @@ fn find_raft_member(call: &Call, id: u64) -> Option<cluster::Member> {
 /// Handles `Alarm`. Lists the alarms of all members. Members raise and clear their alarms automatically.
 pub(super) async fn handle_alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     let level = if request.action == AlarmAction::GET { PrivilegeLevel::User } else { PrivilegeLevel::Root };
-    call.app.gate.check_privilege_and_audit(&call.caller, level, "Alarm")?;
+    call.app.gate.check_privilege_and_audit(&call.caller, level)?;
     if request.action == AlarmAction::ACTIVATE {
         return Err(Status::new(Code::FailedPrecondition, "not supported: Muster manages alarms automatically"));
     }

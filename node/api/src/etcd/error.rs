@@ -5,6 +5,7 @@ use muster_server::admin::AdminError;
 use muster_store::model::auth::users::UserError;
 use muster_store::model::kv::transaction::TxnError;
 use muster_store::model::{AccessError, ReadError, Rejection, WriteError};
+use muster_store::trace;
 
 use crate::admission::AdmissionRefusal;
 use crate::gate::Denial;
@@ -63,7 +64,9 @@ impl From<Denial> for Status {
     fn from(denial: Denial) -> Self {
         match denial {
             Denial::Access(error) => error.to_status(),
-            Denial::Forbidden(_) => Self::DENIED,
+            Denial::Forbidden(why) => denied_status(why),
+            // The connection is about to close. The client then reconnects, and is refused unless it has a new profile.
+            Denial::ProfileExpired => Self::new(Code::Unavailable, denial.to_string()),
             Denial::TokenExpired => Self::INVALID_TOKEN,
             Denial::Invalid(why) => Self::new(Code::InvalidArgument, why),
             Denial::Overloaded | Denial::TooManyGuesses => Self::OVERLOADED,
@@ -100,7 +103,7 @@ impl ToStatus for AccessError {
             AccessError::Anonymous => Status::EMPTY_USER,
             AccessError::Unproven => Status::INVALID_TOKEN,
             AccessError::UnknownCertificate | AccessError::NotRoot | AccessError::Keys | AccessError::Lease(_) => {
-                Status::DENIED
+                denied_status(self)
             }
         }
     }
@@ -128,6 +131,7 @@ impl ToStatus for UserError {
             UserError::NoRootRole => Status::NO_ROOT_ROLE,
             UserError::NoKeys | UserError::RootMustStay | UserError::RequiredBySecret => Status::INVALID_AUTH_CHANGE,
             UserError::InvalidName | UserError::TooMany => Status::new(Code::InvalidArgument, self.to_string()),
+            UserError::BuiltInRole => Status::new(Code::FailedPrecondition, self.to_string()),
         }
     }
 }
@@ -196,6 +200,12 @@ impl ToStatus for WriteError {
             }
         }
     }
+}
+
+/// Returns the status for a missing permission. etcd's clients match on its exact message, so `why` is only logged.
+fn denied_status(why: impl ToString) -> Status {
+    trace::record_denial(why);
+    Status::DENIED
 }
 
 /// Returns the status for a node that cannot serve a call right now. etcd's clients match on exact error messages, so

@@ -73,7 +73,8 @@ pub(super) fn handle_lease_keep_alive(call: Call, requests: Messages) -> Reply {
             let header = call.current_header();
             let _share = call.app.load_limits.admit(Priority::Reserved)?;
             let Some(id) = to_lease_id(request.id) else { return Ok(LeaseResponse { header, id: 0, ttl: 0 }) };
-            call.app.gate.check_renewal_access(&call.caller, id, MAX_WAIT).await?;
+            let allowed = call.app.gate.check_renewal_access(&call.caller, id, MAX_WAIT).await;
+            allowed.inspect_err(|denial| call.caller.audit_stream_denial("LeaseKeepAlive", denial))?;
             let ttl = none_if_lease_missing(call.app.keyspace.renew_lease(id, MAX_WAIT).await).map_err(to_status)?;
             Ok(LeaseResponse { header, id: request.id, ttl: ttl.map_or(0, ttl_in_seconds) })
         });

@@ -176,10 +176,12 @@ fn access_policy(method: Method) -> (CallClass, PrivilegeLevel) {
         Snapshot => (CallClass::Read, PrivilegeLevel::Root),
         Put | DeleteRange | LeaseGrant | LeaseRevoke | LeaseKeepAlive | LeaseTimeToLive | LeaseLeases | UserGet
         | RoleGet | Lock | Unlock | Campaign | Proclaim | Leader | Resign => (CallClass::Write, PrivilegeLevel::User),
+        UserList | RoleList => (CallClass::Write, PrivilegeLevel::Operator),
         Compact | MemberAdd | MemberRemove | MemberUpdate | MemberPromote | Defragment | Hash | HashKv | MoveLeader
-        | Downgrade | AuthEnable | AuthDisable | UserAdd | UserList | UserDelete | UserChangePassword
-        | UserGrantRole | UserRevokeRole | RoleAdd | RoleList | RoleDelete | RoleGrantPermission
-        | RoleRevokePermission => (CallClass::Write, PrivilegeLevel::Root),
+        | Downgrade | AuthEnable | AuthDisable | UserAdd | UserDelete | UserChangePassword | UserGrantRole
+        | UserRevokeRole | RoleAdd | RoleDelete | RoleGrantPermission | RoleRevokePermission => {
+            (CallClass::Write, PrivilegeLevel::Root)
+        }
     }
 }
 
@@ -261,7 +263,7 @@ async fn authorize_and_run_call<R>(
     let needed = if method == Method::Watch { PrivilegeLevel::User } else { level };
     let caller =
         denials::identify(app, credentials, peer, needed, || confirmation_timeout(app, method, timeout)).await?;
-    app.gate.check_privilege_and_audit(&caller, level, method.name())?;
+    app.gate.check_privilege_and_audit(&caller, level)?;
     let denial = if level == PrivilegeLevel::Anyone {
         app.gate.check_privilege(&caller, PrivilegeLevel::User).err()
     } else {

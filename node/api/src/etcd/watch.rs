@@ -247,7 +247,10 @@ impl WatchStream {
             Ok(()) => Ok(self.admit_watch(request, &keys).map(|(id, permit)| (keys, id, start, permit))),
             // Clients take a canceled watch as final, but reopen a stream.
             Err(Denial::Read(unconfirmed)) => Err(to_status(unconfirmed)),
-            Err(denial) => Ok(Err(Status::from(denial).to_string())),
+            Err(denial) => {
+                caller.audit_stream_denial("Watch", &denial);
+                Ok(Err(Status::from(denial).to_string()))
+            }
         }
     }
 
@@ -288,6 +291,7 @@ impl WatchStream {
             if !matches!(denial, Denial::Forbidden(_)) {
                 return Err(denial.into());
             }
+            self.call.caller.audit_stream_denial("Watch", &denial);
             self.cancel_watch(WatchResponse {
                 cancel_reason: Status::from(denial).to_string(),
                 ..self.empty_response(id, 0)

@@ -157,6 +157,11 @@ impl ApiError {
         Self { outcome: self.outcome.or(Some(otherwise)), ..self }
     }
 
+    /// Returns the message if the caller lacks a permission.
+    pub(super) fn reason_if_forbidden(&self) -> Option<&str> {
+        (self.code == ErrorCode::Forbidden).then_some(&self.message)
+    }
+
     /// The HTTP status.
     pub(super) fn status(&self) -> StatusCode {
         StatusCode::from_u16(self.code.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
@@ -246,7 +251,7 @@ impl From<Denial> for ApiError {
         let code = match denial {
             Denial::Access(error) => return Rejection::Denied(error).into(),
             Denial::Forbidden(_) => ErrorCode::Forbidden,
-            Denial::TokenExpired => ErrorCode::Unauthenticated,
+            Denial::TokenExpired | Denial::ProfileExpired => ErrorCode::Unauthenticated,
             Denial::Invalid(_) => ErrorCode::BadRequest,
             Denial::Overloaded | Denial::TooManyGuesses => ErrorCode::Overloaded,
             Denial::Read(error) => return error.into(),

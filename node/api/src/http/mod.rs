@@ -67,8 +67,7 @@ async fn authenticate(app: &AppState, request: &HttpRequest, route: Route) -> Re
     let peer = muster_listener::request_peer(request);
     let timeout = || confirmation_timeout(request);
     let caller = denials::identify(app, authorization_header(request), peer.as_deref(), level, timeout).await?;
-    let call = format_args!("{} {}", request.method(), route.template());
-    app.gate.check_privilege_and_audit(&caller, level, call)?;
+    app.gate.check_privilege_and_audit(&caller, level)?;
     request.extensions_mut().insert(caller);
     Ok(())
 }
@@ -216,7 +215,7 @@ async fn admit_and_handle(
     // Administrative calls always identify the caller, for the audit log. With credentials, that costs a round trip to
     // the leader, for which renewals and the ring must not wait.
     let has_credentials = level != PrivilegeLevel::Anyone && authorization_header(request).is_some();
-    if level == PrivilegeLevel::Root
+    if matches!(level, PrivilegeLevel::Operator | PrivilegeLevel::Root)
         || at.route == Route::Users
         || (has_credentials && !matches!(at.route, Route::Renew | Route::RingKey | Route::RingKeys))
         || (level == PrivilegeLevel::User && (app.gate.is_auth_enabled() || app.gate.has_secret()))
@@ -314,6 +313,9 @@ async fn handle_http_request(app: &Arc<AppState>, request: &HttpRequest, payload
             .flatten(),
         (Some(at), Ok(_share)) => observer.run_with_trace(pin!(admit_and_handle(app, request, payload, at))).await,
     };
+    if let Some(reason) = result.as_ref().err().and_then(ApiError::reason_if_forbidden) {
+        observer.record_denial(reason);
+    }
     let response = unwrap_response(request, result);
     app.metrics.record_response(route, request.method(), &response, observer.elapsed());
     response

@@ -1,5 +1,5 @@
 //! Overviews of the stored data: sizes by prefix, leases and locks. Each overview covers only the keys that the caller
-//! may read.
+//! may see.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::{Break, Continue};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_api::Key;
 use muster_api::kv::MAX_PAGE;
-use muster_api::lease::{HeldLock, LOCKS, LeaseInfo, LeasePage, ListedHolder, LockPage, lock_of};
+use muster_api::lease::{HeldLock, LOCKS, LeaseInfo, LeasePage, ListedHolder, LockPage, lock_of, parse_lock_key};
 use muster_api::quantity::Span;
 use muster_api::usage::{DataSize, KeyGroup, MAX_ROWS, Usage};
 use muster_store::model::kv::keys::KeySet;
@@ -260,7 +260,7 @@ fn size_of_key(key: &[u8], value_len: usize) -> DataSize {
 }
 
 /// Lists the locks in this node's copy of `/kv`. etcd's clients may create locks under any prefix, but the key of a lock
-/// always has a granted lease, so only the keys of those leases are searched.
+/// has a granted lease, so only the keys of those leases are searched, and those under [`LOCKS`].
 pub async fn list_locks(
     keyspace: &Keyspace,
     readable: KeySet,
@@ -273,19 +273,16 @@ pub async fn list_locks(
         // The prefix of the first lock that does not fit on the page.
         let mut end: Option<Key> = None;
         let view = reader.view_at_revision(None)?;
-        reader.visit_leased_keys(|lease, key| {
-            let Some(prefix) = lock_of(key, Some(lease)) else { return Ok(()) };
+        let mut add_contender = |prefix: &[u8], key: &[u8], lease: LeaseId| {
             let is_on_page = prefix > after.as_bytes() && end.as_ref().is_none_or(|end| prefix < end.as_bytes());
             if !is_on_page || !readable.contains(key) {
                 return Ok(());
             }
             view.scan(&Keys::One(Bytes::copy_from_slice(key)), None, |row| {
-                if let Some(contender) = parse_contender(&row)? {
-                    let queue = locks.entry(prefix.into()).or_default();
-                    contenders -= queue.front.len();
-                    queue.add(contender);
-                    contenders += queue.front.len();
-                }
+                let queue = locks.entry(prefix.into()).or_default();
+                contenders -= queue.front.len();
+                queue.add(read_contender(&row, lease)?);
+                contenders += queue.front.len();
                 Ok(Continue(()))
             })?;
             while (locks.len() > limit || contenders > MAX_LISTED_CONTENDERS)
@@ -295,6 +292,18 @@ pub async fn list_locks(
                 end = Some(prefix);
             }
             Ok(())
+        };
+        reader.visit_leased_keys(|lease, key| {
+            lock_of(key, Some(lease)).map_or(Ok(()), |prefix| add_contender(prefix, key, lease))
+        })?;
+        // A key that was overwritten without its lease holds its lock forever, so an operator needs to see it.
+        view.scan(&Keys::Prefix(LOCKS.into()), None, |row| {
+            if let Some((prefix, lease)) = parse_lock_key(row.key)
+                && lock_of(row.key, row.without_value().lease).is_none()
+            {
+                add_contender(prefix, row.key, lease)?;
+            }
+            Ok(Continue(()))
         })?;
         let next = end.and(locks.keys().next_back().cloned());
         let locks = locks.into_iter().filter_map(|(prefix, queue)| queue.into_held_lock(prefix.as_bytes())).collect();
@@ -337,30 +346,37 @@ impl LockQueue {
     }
 }
 
-/// Returns the contender and its limit if `row` is a key in a lock's queue.
-fn parse_contender(row: &KeyRow<'_>) -> Result<Option<(ListedHolder, LockLimit)>, ReadError> {
-    let found = row.without_value();
-    let Some(lease) = lock_of(row.key, found.lease).and(found.lease) else { return Ok(None) };
+/// Returns the contender whose key is in `row`, and its limit.
+fn read_contender(row: &KeyRow<'_>, lease: LeaseId) -> Result<(ListedHolder, LockLimit), ReadError> {
     // Reading the content type also loads the value, so skip it for the locks that cannot have a limit.
     let content_type = if row.key.starts_with(LOCKS.as_bytes()) { row.read()?.content_type } else { None };
-    let holder = ListedHolder { key: row.key.into(), token: found.create_revision, lease };
-    Ok(Some((holder, LockLimit::from_content_type(content_type.as_deref()))))
+    let holder = ListedHolder { key: row.key.into(), token: row.without_value().create_revision, lease };
+    Ok((holder, LockLimit::from_content_type(content_type.as_deref())))
 }
 
-/// Lists the leases in this node's copy of `/kv`, and asks the leader for their remaining time. `granted_only` leaves out
-/// the leases of keys with a TTL.
+/// Selects the leases of a listing.
+#[derive(Debug)]
+pub struct LeaseFilter {
+    /// A lease is listed only if all of its keys are among these.
+    pub visible: KeySet,
+    /// Whether to leave out the leases of keys with a TTL.
+    pub granted_only: bool,
+    /// Whether to include the leases without keys.
+    pub with_empty: bool,
+}
+
+/// Lists the leases in this node's copy of `/kv`, and asks the leader for their remaining time.
 pub async fn list_leases(
     keyspace: &Keyspace,
-    readable: KeySet,
-    granted_only: bool,
+    filter: LeaseFilter,
     after: Option<LeaseId>,
     limit: usize,
     timeout: Duration,
 ) -> Result<LeasePage, ReadError> {
     let select = move |reader: &Reader| {
-        let read = |id: Result<_, _>| read_lease_if_visible(reader, id?, &readable);
+        let read = |id: Result<_, _>| read_lease_if_visible(reader, id?, &filter);
         let ids: &mut dyn Iterator<Item = _> =
-            if granted_only { &mut reader.granted_lease_ids(after) } else { &mut reader.lease_ids(after) };
+            if filter.granted_only { &mut reader.granted_lease_ids(after) } else { &mut reader.lease_ids(after) };
         let visible = ids.filter_map(|id| read(id).transpose());
         visible.take(limit + 1).collect::<Result<Vec<_>, _>>()
     };
@@ -384,18 +400,16 @@ pub async fn list_leases(
 fn read_lease_if_visible(
     reader: &Reader,
     id: LeaseId,
-    readable: &KeySet,
+    filter: &LeaseFilter,
 ) -> Result<Option<(LeaseId, Vec<Key>)>, ReadError> {
     let first = reader.list_lease_keys(id, None, SHOWN_KEYS + 1)?.unwrap_or_default();
-    if *readable != KeySet::union_of([&Keys::ALL]) {
-        // Hide a lease without keys from users who may not read all keys, because anyone who learns its id can revoke
-        // it.
-        if first.is_empty() {
-            return Ok(None);
-        }
+    if first.is_empty() && !filter.with_empty {
+        return Ok(None);
+    }
+    if filter.visible != KeySet::union_of([&Keys::ALL]) {
         let mut page = first.clone();
         while let Some(last) = page.last() {
-            if !page.iter().all(|key| readable.contains(key)) {
+            if !page.iter().all(|key| filter.visible.contains(key)) {
                 return Ok(None);
             }
             page = reader.list_lease_keys(id, Some(last), MAX_PAGE)?.unwrap_or_default();

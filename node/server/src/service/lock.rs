@@ -35,12 +35,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::Key;
-use muster_api::lease::lock_prefix;
+use muster_api::lease::{lock_prefix, parse_lease_in_key};
 use muster_api::txn::Relation;
 use muster_store::model::quota::Owner;
 use muster_store::model::{
     Author, Compare, Condition, Field, Freshness, KeyEvent, Keys, LeaseId, Lifetime, Operation, Origin, PageQuery, Put,
-    ReadError, Step, Txn, WriteError,
+    ReadError, Rejection, Step, Txn, WriteError,
 };
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -230,6 +230,21 @@ impl Keyspace {
         let txn = Txn { compares, then: vec![Step::Delete(Keys::One(key))], otherwise: Vec::new() };
         let released = self.run_txn(Arc::new(txn), author.into(), timeout).await?;
         Ok((released.path == [true]).then_some(released.revision))
+    }
+
+    /// Like [`Self::release_lock`], for an operator, who has no permission for the lock's keys. The contender's lease
+    /// stays, because it may have other keys. Fails with [`Rejection::NoKey`] if no contender has this token.
+    pub async fn free_lock(
+        &self,
+        name: &LockName,
+        token: u64,
+        author: &Author,
+        timeout: Duration,
+    ) -> Result<u64, WriteError> {
+        let (queue, _) = self.read_lock_queue(name, timeout).await?;
+        let found = queue.into_iter().find(|contender| contender.token == token);
+        let Contender { key, .. } = found.ok_or(WriteError::Rejected(Rejection::NoKey))?;
+        Ok(self.write(Operation::FreeLock { key, token }, author.into(), timeout).await?.revision)
     }
 
     /// Returns the contenders for a lock in queue order, and the revision at which they were read.
@@ -479,12 +494,6 @@ async fn run_conditional_txn(
 ) -> Result<Option<u64>, WriteError> {
     let result = keyspace.run_txn(Arc::new(txn), author.into(), timeout).await?;
     Ok((result.path == [true]).then_some(result.revision))
-}
-
-/// Parses the end of a contender's key. Clients of etcd may choose a negative lease id, which has a minus sign there.
-fn parse_lease_in_key(text: &str) -> Option<LeaseId> {
-    let Some(digits) = text.strip_prefix('-') else { return text.parse().ok() };
-    NonZeroU64::new(digits.parse::<LeaseId>().ok()?.0.get().wrapping_neg()).map(LeaseId)
 }
 
 /// Returns the condition that a key has this create revision, where 0 means that the key does not exist.

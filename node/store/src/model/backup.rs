@@ -49,6 +49,9 @@ pub enum Item {
         /// The message of the write.
         message: Option<String>,
     },
+    /// The cluster version that the other items need, although an earlier release could decode them. That release fails
+    /// on this item. Users with the built-in role `operator` need it.
+    Version(ClusterVersion),
 }
 
 /// The order of the keys among the items of a restore.
@@ -92,6 +95,7 @@ impl Item {
             Self::KeepRules(_) | Self::KeptList(..) | Self::KeptCurrent { .. } | Self::KeptVersion { .. } => {
                 ClusterVersion::V9
             }
+            Self::Version(version) => *version,
             Self::End | Self::Setting(..) | Self::Users(_) | Self::Lease { .. } | Self::Key(..) => {
                 ClusterVersion::FIRST
             }
@@ -109,7 +113,8 @@ impl Item {
             | Self::KeepRules(_)
             | Self::KeptList(..)
             | Self::KeptCurrent { .. }
-            | Self::KeptVersion { .. } => {}
+            | Self::KeptVersion { .. }
+            | Self::Version(_) => {}
         }
     }
 }

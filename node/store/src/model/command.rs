@@ -231,6 +231,10 @@ impl Command {
                 | ClusterOperation::PurgeVersions(_)
                 | ClusterOperation::ForgetDeleted(_),
             ) => ClusterVersion::V9,
+            Self::Cluster(ClusterOperation::ChangeUsers(changes)) => {
+                changes.iter().map(UserChange::required_version).max().unwrap_or(ClusterVersion::FIRST)
+            }
+            Self::Kv(Operation::FreeLock { .. }) => ClusterVersion::V9,
             Self::Kv(_) | Self::Cluster(_) => ClusterVersion::FIRST,
         }
     }
@@ -257,7 +261,9 @@ impl Command {
     pub fn size(&self) -> usize {
         match self {
             Self::Kv(Operation::Put(put, _)) => put.size(),
-            Self::Kv(Operation::Delete(key, _) | Operation::DeletePrefix(key)) => key.len(),
+            Self::Kv(Operation::Delete(key, _) | Operation::DeletePrefix(key) | Operation::FreeLock { key, .. }) => {
+                key.len()
+            }
             Self::Kv(Operation::Txn(txn)) => txn.size(),
             Self::Cluster(ClusterOperation::Configure { name, value }) => name.len() + value.len(),
             Self::Cluster(ClusterOperation::ForgetDeleted(deletes)) => deletes.iter().map(|(key, _)| key.len()).sum(),
@@ -292,6 +298,7 @@ enum Encoded<B = Bytes> {
     KeepVersions { prefix: Bytes, versions: u32 },
     PurgeVersions(Bytes),
     ForgetDeleted(Vec<(Bytes, u64)>),
+    FreeLock { key: Bytes, token: u64 },
 }
 
 impl From<Encoded> for Command {
@@ -306,6 +313,7 @@ impl From<Encoded> for Command {
             Encoded::Txn(txn) => Self::Kv(Operation::Txn(txn)),
             Encoded::Grant { id, ttl_ms, owner } => Self::Kv(Operation::Grant { id, ttl_ms, owner }),
             Encoded::Revoke(lease) => Self::Kv(Operation::Revoke(lease)),
+            Encoded::FreeLock { key, token } => Self::Kv(Operation::FreeLock { key, token }),
             Encoded::Compact(revision) => Self::Kv(Operation::Compact(revision)),
             Encoded::Configure { name, value } => Self::Cluster(ClusterOperation::Configure { name, value }),
             Encoded::SkipRevisions { count } => Self::Cluster(ClusterOperation::SkipRevisions { count }),
@@ -347,6 +355,7 @@ impl<'a> From<&'a Command> for Encoded<&'a Bytes> {
             Command::Kv(Operation::Txn(txn)) => Self::Txn(txn),
             Command::Kv(Operation::Grant { id, ttl_ms, owner }) => Self::Grant { id, ttl_ms, owner },
             Command::Kv(Operation::Revoke(lease)) => Self::Revoke(lease),
+            Command::Kv(Operation::FreeLock { key, token }) => Self::FreeLock { key, token },
             Command::Kv(Operation::Compact(revision)) => Self::Compact(revision),
             Command::Cluster(ClusterOperation::Configure { name, value }) => Self::Configure { name, value },
             Command::Cluster(ClusterOperation::SkipRevisions { count }) => Self::SkipRevisions { count },

@@ -140,7 +140,7 @@ impl BackupLoader<'_> {
                 let (key, (head, _)) = last_key.ok_or(StateError::UnorderedBackup)?;
                 push_kept_version(&mut self.last_rows, head.modify, key, &self.buffer, message)?;
             }
-            Item::End => {}
+            Item::End | Item::Version(_) => {}
         }
         Ok(())
     }

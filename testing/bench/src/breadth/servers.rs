@@ -158,7 +158,7 @@ impl Servers {
             let [url, secret, dir] = [self.url(member.client), self.path("secret"), self.path("profile")];
             self.run("muster", &["-e", &url, "--secret", &secret, "user", "profile", user, &dir]).await;
         } else {
-            let issued = self.secret.as_ref().unwrap().current().signing_ca().issue_user_certificate(user, "0");
+            let issued = self.secret.as_ref().unwrap().current().signing_ca().issue_user_certificate(user, "0", None);
             self.write_certificate("profile", &issued.unwrap());
         }
     }

@@ -482,6 +482,58 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release"]
+async fn an_upgrade_promotes_nobody_and_operators_wait_for_the_version() {
+    let mut cluster = old_cluster_with(&["--hold-version"]).await;
+    add_users(&mut cluster, 0).await;
+    let root = cluster.http.clone();
+    let change = |cluster: &Cluster, change: Value| root.post(cluster.nodes[0].url("/users"), &change);
+    let grant = json!({"grant_role": {"user": "writer", "role": "operator"}});
+    let define = json!({"add_role": {"role": "operator"}});
+    change(&cluster, define.clone()).ok().await;
+    change(&cluster, grant.clone()).ok().await;
+    let held: Holder = root.post(cluster.nodes[0].url("/locks/held"), &json!({"ttl": "1h"})).ok().await.json();
+    let writer = Http::logged_in(&login("writer"));
+    let free = |cluster: &Cluster| writer.delete(cluster.nodes[0].url("/locks/held")).query("token", held.token);
+    let passwords = json!({"current_password": "secret", "password": "new"});
+    let change_password = |cluster: &Cluster| writer.post(cluster.nodes[0].url("/password"), &passwords);
+
+    for node in 0..3 {
+        replaced(&mut cluster, node, binaries::program("muster-node"), &format!("up{node}")).await;
+        free(&cluster).expect(403).await;
+        change(&cluster, json!({"delete_role": {"role": "operator"}})).ok().await;
+        for early in [change(&cluster, grant.clone()), change_password(&cluster)] {
+            assert_eq!(early.expect(409).await.error().code, muster_api::ErrorCode::UpgradePending);
+        }
+        change(&cluster, define.clone()).ok().await;
+        change(&cluster, grant.clone()).ok().await;
+    }
+    let run = async |args: &[&str]| muster(&[&["-e", &cluster.endpoint(0), "-u", "root:secret"], args].concat()).await;
+    run(&["cluster", "finalize-upgrade"]).await.exits(0);
+    has_version(&cluster, NEW_VERSION).await;
+    free(&cluster).expect(403).await;
+    assert!(run(&["doctor"]).await.out.contains("muster role del operator"));
+    run(&["role", "del", "operator"]).await.exits(0);
+    free(&cluster).expect(403).await;
+    change(&cluster, grant).ok().await;
+    free(&cluster).ok().await;
+    change_password(&cluster).ok().await;
+    run(&["cluster", "check"]).await.exits(0);
+
+    // The previous release would let an ordinary role take over the name, so it must not get these users.
+    let backup = cluster.directory("backup").display().to_string();
+    run(&["backup", &backup]).await.exits(0);
+    let mut copy = Plan::new(1).without_registry().args(&["--hold-version"]).lay();
+    let restore = ["restore", &backup, "--isolated", "--data-dir", &copy.nodes[0].dir().display().to_string()];
+    system(old("muster-node").to_str().unwrap(), &restore).await.exits(1);
+    muster(&restore).await.exits(0);
+    copy.nodes[0].start().await;
+    has_version(&copy, NEW_VERSION).await;
+    let writer = Http::logged_in(&Login::Password("writer".to_owned(), "new".to_owned()));
+    assert_eq!(writer.get(copy.nodes[0].url("/whoami")).ok().await.json::<Value>()["operator"], true);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
 async fn an_upgrade_that_forgets_the_secret_is_refused() {
     let mut cluster = Plan::new(0).without_registry().lay();
     let secret = cluster.directory("secret").display().to_string();

@@ -15,10 +15,11 @@ use serde_json::{Value, json};
 use crate::etcd::{next, watch};
 
 /// The columns. `reader`, `writer` and `owner` may read, write, and do both with `a/` and the lock `l`. `ring` may do
-/// both with `a/` in the ring. `nobody` has no role.
-const CALLERS: [&str; 8] = ["anonymous", "forged", "nobody", "reader", "writer", "owner", "ring", "root"];
-const ANYONE: &str = "anonymous forged nobody reader writer owner ring root";
-const USERS: &str = "nobody reader writer owner ring root";
+/// both with `a/` in the ring. `operator` has the built-in role, and `nobody` has no role.
+const CALLERS: [&str; 9] = ["anonymous", "forged", "nobody", "reader", "writer", "owner", "ring", "operator", "root"];
+const ANYONE: &str = "anonymous forged nobody reader writer owner ring operator root";
+const USERS: &str = "nobody reader writer owner ring operator root";
+const OPERATORS: &str = "operator root";
 const READERS: &str = "reader owner root";
 const WRITERS: &str = "writer owner root";
 const OWNER: &str = "owner root";
@@ -43,7 +44,7 @@ const TABLE: &[Row] = &[
     (USERS, &["GET /dashboard/main.js"], &[]),
     (USERS, &["GET /", "GET /users", "GET /cluster/members", "GET /cluster/state", "GET /cluster/leader",
               "GET /cluster/status", "GET /cluster/activity", "GET /cluster/config", "GET /cluster/ring",
-              r#"POST /leases {"ttl":"9s"}"#, r#"POST /login {"ttl":"0s"}"#],
+              r#"POST /leases {"ttl":"9s"}"#, r#"POST /login {"ttl":"0s"}"#, "POST /password"],
         &[(Method::MemberList, "{}"), (Method::Status, "{}"), (Method::Alarm, "{}"),
           (Method::LeaseGrant, r#"{"TTL":9}"#), (Method::LeaseTimeToLive, r#"{"ID":2}"#)]),
     (READERS, &["GET /kv/a/k", "GET /kv?prefix=a/", "GET /history/a/k", "GET /watch?prefix=a/",
@@ -58,8 +59,7 @@ const TABLE: &[Row] = &[
         &[(Method::Put, r#"{"key":"YS94","lease":1}"#), (Method::DeleteRange, r#"{"key":"YS94"}"#),
           (Method::LeaseKeepAlive, r#"{"ID":1}"#), (Method::Txn, r#"{"failure":[{"request_put":{"key":"YS94"}}]}"#),
           (Method::Unlock, r#"{"key":"YS94"}"#)]),
-    (OWNER, &["PUT /kv/a/x If-Match", "DELETE /kv/a/x If-Match", r#"POST /locks/l {"ttl":"1s"}"#,
-              "DELETE /locks/l?token=1"],
+    (OWNER, &["PUT /kv/a/x If-Match", "DELETE /kv/a/x If-Match", r#"POST /locks/l {"ttl":"1s"}"#],
         &[(Method::Put, r#"{"key":"YS94","prev_kv":true}"#), (Method::DeleteRange, r#"{"key":"YS94","prev_kv":true}"#),
           (Method::Lock, r#"{"name":"YS9s","lease":9}"#), (Method::Campaign, r#"{"name":"YS9s","lease":9}"#),
           (Method::Proclaim, r#"{"leader":{"key":"YS94","rev":1}}"#),
@@ -72,6 +72,9 @@ const TABLE: &[Row] = &[
     (ROOT, &["PUT /versions/rules", "POST /versions/purge"], &[]),
     (ROOT, &["GET /kv?delimiter=/"], &[]),
     (RING, &["GET /d/a/k", "GET /d?prefix=a/", "PUT /d/a/k", "DELETE /d/a/k", "GET /cluster/ring?key=a/k"], &[]),
+    ("owner operator root", &["DELETE /locks/l?token=1"], &[]),
+    (OPERATORS, &["GET /cluster/check", "DELETE /locks/m?token=1"],
+        &[(Method::UserGet, "{}"), (Method::UserList, "{}"), (Method::RoleGet, "{}"), (Method::RoleList, "{}")]),
     // Other keys, ranges that reach beyond `a/`, and a lease with another key.
     (ROOT, &["GET /kv/b", "GET /kv", "GET /kv?prefix=a", "GET /history/b", "GET /history?prefix=a&revision=2",
              "GET /watch", "GET /watch?start=a/",
@@ -88,15 +91,15 @@ const TABLE: &[Row] = &[
     (ROOT, &[r#"POST /compact {"revision":99999}"#, "GET /backup", "POST /users", "PUT /cluster/config/voters",
              r#"POST /cluster/leader/transfer {"to":1}"#, "POST /cluster/members/x/leave",
              "POST /cluster/members/x/remove", "POST /cluster/ring/x/forget", "POST /cluster/revision",
-             "POST /cluster/upgrade/finalize", "GET /cluster/check", "POST /cluster/check",
+             "POST /cluster/upgrade/finalize", "POST /cluster/check",
              "POST /cluster/archive/snapshot", "POST /cluster/archive/resume", "POST /cluster/archive/forget"],
         &[(Method::Compact, r#"{"revision":99999}"#), (Method::Snapshot, "{}"), (Method::MemberAdd, "{}"),
           (Method::MemberRemove, "{}"), (Method::MemberUpdate, "{}"), (Method::MemberPromote, "{}"),
           (Method::Alarm, r#"{"action":2}"#), (Method::Defragment, "{}"), (Method::Hash, "{}"), (Method::HashKv, "{}"),
           (Method::MoveLeader, "{}"), (Method::Downgrade, "{}"), (Method::AuthEnable, "{}"),
-          (Method::UserAdd, r#"{"name":"root"}"#), (Method::UserGet, "{}"), (Method::UserList, "{}"),
+          (Method::UserAdd, r#"{"name":"root"}"#),
           (Method::UserDelete, "{}"), (Method::UserChangePassword, "{}"), (Method::UserGrantRole, "{}"),
-          (Method::UserRevokeRole, "{}"), (Method::RoleAdd, "{}"), (Method::RoleGet, "{}"), (Method::RoleList, "{}"),
+          (Method::UserRevokeRole, "{}"), (Method::RoleAdd, "{}"),
           (Method::RoleDelete, "{}"), (Method::RoleGrantPermission, "{}"), (Method::RoleRevokePermission, "{}")]),
     // These take effect for root, the last caller.
     (ROOT, &["DELETE /leases/2"], &[(Method::LeaseRevoke, r#"{"ID":2}"#), (Method::AuthDisable, "{}")]),
@@ -127,9 +130,10 @@ async fn each_call_allows_exactly_the_callers_in_the_table() {
         client.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
         put(&client, key, "", id).await;
     }
-    for user in ["root", "nobody", "reader", "writer", "owner", "ring"] {
+    for user in ["root", "nobody", "reader", "writer", "owner", "ring", "operator"] {
         as_root(&url, &format!("user add {user}")).await;
     }
+    as_root(&url, "user grant operator operator").await;
     for (name, right) in [("reader", "read"), ("writer", "write"), ("owner", "readwrite"), ("ring", "readwrite --ring")]
     {
         let allow = |prefix| format!("role allow {name} {right} --prefix {prefix}");
@@ -144,7 +148,7 @@ async fn each_call_allows_exactly_the_callers_in_the_table() {
         tokens.push(token(&url, user).await);
     }
     // The claim of root with the signature of nobody.
-    tokens[1] = format!("{}.{}", tokens[7].split_once('.').unwrap().0, tokens[2].split_once('.').unwrap().1);
+    tokens[1] = format!("{}.{}", tokens[8].split_once('.').unwrap().0, tokens[2].split_once('.').unwrap().1);
 
     let mut wrong = Vec::new();
     for (allowed, own_calls, etcd_calls) in TABLE {

@@ -19,8 +19,8 @@ use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-struct Secured {
-    cluster: Cluster,
+pub(super) struct Secured {
+    pub(super) cluster: Cluster,
     files: TestDir,
 }
 
@@ -38,7 +38,7 @@ impl Secured {
     }
 
     /// Starts a registry and this many nodes with a secret, and waits until all are voters.
-    async fn start(nodes: usize) -> Self {
+    pub(super) async fn start(nodes: usize) -> Self {
         let mut this = Self::new(Plan::new(nodes).lay(), &[]).await;
         this.cluster.registry.start().await;
         this.cluster.spawn_all();
@@ -47,20 +47,20 @@ impl Secured {
         this
     }
 
-    fn file(&self, name: &str) -> String {
+    pub(super) fn file(&self, name: &str) -> String {
         self.files.path().join(name).display().to_string()
     }
 
-    fn url(&self, path: &str) -> String {
+    pub(super) fn url(&self, path: &str) -> String {
         self.cluster.nodes[0].url(path).replace("http:", "https:")
     }
 
-    async fn as_root(&self, args: &[&str]) -> CommandOutput {
+    pub(super) async fn as_root(&self, args: &[&str]) -> CommandOutput {
         muster_reading(&[&["-e", &self.url(""), "--secret", &self.file("secret")], args].concat(), b"password\n").await
     }
 
     /// Adds the user `app` with the role `root`, and returns its profile.
-    async fn add_app(&self) -> Credentials {
+    pub(super) async fn add_app(&self) -> Credentials {
         self.as_root(&["user", "add", "app"]).await.exits(0);
         self.as_root(&["user", "grant", "app", "root"]).await.exits(0);
         self.as_root(&["user", "profile", "app", &self.file("app")]).await.exits(0);
@@ -159,7 +159,9 @@ async fn an_open_cluster_is_secured_and_rotated_under_load() {
     old.get(site.url("/kv")).ok().await;
     rotate().await;
     site.as_root(&["user", "profile", "app", &site.file("app")]).await.exits(0);
-    rotate().await;
+    // The old profile still has its connection.
+    site.as_root(&["secret", "rotate", &site.file("secret")]).await.exits(4);
+    site.as_root(&["secret", "rotate", &site.file("secret"), "--force"]).await.exits(0);
     rotate().await;
     eventually("the old connection ends", SOON, async || old.get(site.url("/kv")).send().await.err()).await;
     load.more_acks(500, SOON).await;

@@ -13,6 +13,7 @@ use muster_client::api::{ErrorCode, Key};
 
 use crate::child::{Grace, GracePeriod, KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
 use crate::failure::{Failure, Status};
+use crate::output::{self, Format};
 
 /// Run a command while holding a lock
 ///
@@ -24,6 +25,7 @@ use crate::failure::{Failure, Status};
   muster lock backup -- ./backup.sh
   muster lock migration --wait 0s -- ./migrate      exits with 4 if the lock is taken
   muster lock encoders --limit 3 -- ./encode        at most three run at once
+  muster lock backup --release 42                   free a stuck lock; `muster status locks` shows the token
 
 The command gets the fencing token in MUSTER_LOCK_TOKEN. Each holder has a higher one than all
 before it. A paused holder notices too late that it has lost the lock, so a resource should refuse
@@ -57,16 +59,38 @@ pub(crate) struct Lock {
     #[arg(long, value_name = "STATUS", default_value_t = Status::ConditionNotMet as u8)]
     lock_held_status: u8,
 
+    /// Instead of running a command, release the lock for the client that has this token
+    ///
+    /// The next client gets the lock at once, even if the old holder is still working. This needs the permission for
+    /// the lock, or the role operator.
+    #[arg(long, value_name = "TOKEN", conflicts_with_all = ["command", "wait", "limit"])]
+    release: Option<u64>,
+
     #[command(flatten)]
     grace: GracePeriod,
 
     /// The command to run
-    #[arg(required = true, last = true)]
+    #[arg(required_unless_present = "release", last = true)]
     command: Vec<OsString>,
 }
 
 impl Lock {
-    pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        if let Some(token) = self.release {
+            let released = client.release_lock(&self.name, token).await.map_err(|error| match error.code() {
+                Some(ErrorCode::NotFound) => Failure::new(
+                    Status::NotFound,
+                    format!("{error}\nThis cannot release a lock of etcd's API. Its user or root can run `muster lease revoke`."),
+                ),
+                _ => error.into(),
+            })?;
+            let name = output::escape_bytes(self.name.as_bytes());
+            return Ok(match format {
+                Format::Json => output::print_json(&released),
+                Format::Plain => Ok(()),
+                Format::Table => output::print_line(&format!("released the lock {name} with the token {token}")),
+            }?);
+        }
         let wait = self.wait.map_or(Duration::MAX, |wait| wait.0);
         let mut flags = std::env::args_os().take_while(|arg| arg != "--");
         if self.wait.is_none() && flags.any(|arg| arg.as_bytes().starts_with(b"--timeout")) {

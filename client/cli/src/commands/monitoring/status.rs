@@ -238,14 +238,18 @@ fn format_failure_count(tolerated: u32) -> String {
     output::format_count(tolerated as usize, "failure", "failures")
 }
 
-/// Formats how much the node has written to disk since it started, and its write amplification.
+/// Formats how much the node has written to disk since it started, and how much of that clients have sent.
 fn format_bytes_written(disk: &Disk) -> String {
     let written = disk.written_bytes;
     let applied = disk.applied_bytes;
     match applied {
         0 => output::format_size(written),
         _ => {
-            format!("{}, {:.1} times what clients wrote", output::format_size(written), written as f64 / applied as f64)
+            format!(
+                "{} to disk since the start, for {} of keys and values",
+                output::format_size(written),
+                output::format_size(applied)
+            )
         }
     }
 }

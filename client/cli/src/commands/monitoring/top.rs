@@ -16,7 +16,7 @@ const REFRESH: Duration = Duration::from_secs(2);
 
 /// Show requests by prefix and by client, the busiest first
 ///
-/// It covers the last ten seconds at all nodes. Without the role root, you see only your own requests. On a terminal,
+/// It covers the last ten seconds at all nodes. Without the role root or operator, you see only your own requests. On a terminal,
 /// it refreshes until you press Ctrl-C.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
@@ -82,6 +82,12 @@ fn print_traffic(traffic: &Traffic, format: Format) -> io::Result<()> {
     output::print_page(format, ["READS/S", "WRITES/S", "KEYSPACE", "PREFIX"], &traffic.prefixes, of_prefix, true)?;
     output::print_line("")?;
     output::print_page(format, ["READS/S", "WRITES/S", "CLIENT", "USER", "QUEUED"], &traffic.clients, of_client, true)?;
+    if let Some(user) = &traffic.only_user {
+        let user = output::escape_bytes(user.as_bytes());
+        output::print_to_stderr(&format!(
+            "These are only the requests of {user}. The role operator sees all requests."
+        ));
+    }
     if !traffic.silent.is_empty() {
         output::print_to_stderr(&format!(
             "These nodes did not respond: {}",

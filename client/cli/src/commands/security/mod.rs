@@ -1,5 +1,6 @@
 //! Commands for secrets, users and roles.
 
+mod password;
 pub(crate) mod role;
 pub(crate) mod secret;
 pub(crate) mod user;

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use muster_client::Client;
-use muster_client::api::users::{Access, Change, KeyspaceKind, Permission, Scope};
+use muster_client::api::users::{Access, Change, KeyspaceKind, OPERATOR, Permission, Scope};
 use muster_client::api::{ErrorCode, Key};
 
 use crate::all_keys;
@@ -12,14 +12,15 @@ use crate::output::{self, Format};
 
 /// List, add or change roles
 ///
-/// A role allows its users to read or write some keys. The role root allows everything. Changing the cluster, the users
-/// or the roles requires that role.
+/// A role allows its users to read or write some keys. Two roles are built in. The role root allows everything, and only
+/// it may change the cluster, the users or the roles. The role operator sees the status, all traffic, usage, users,
+/// roles and locks, and may free a lock, but reads no value.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster role add web
   muster role allow web read --prefix config/
   muster role allow web readwrite --prefix sessions/ --ring
-  muster role allow web readwrite --prefix _locks/deploy/        for `muster lock deploy`
+  muster role allow web readwrite --lock web/                    for `muster lock web/deploy`
   muster role allow audit read --prefix '' --all                 every key
   muster user grant alice web")]
 pub(crate) struct Role {
@@ -48,8 +49,8 @@ enum RoleCommand {
         access: AccessArg,
         #[command(flatten)]
         keys: KeyScopeArgs,
-        /// Grant the keys of the ring, instead of those of /kv
-        #[arg(long)]
+        /// Grant the keys that `muster ring` uses, instead of the ordinary keys
+        #[arg(long, conflicts_with = "lock")]
         ring: bool,
     },
     /// Revoke a role's permission for exactly these keys, in both keyspaces
@@ -76,7 +77,7 @@ enum AccessArg {
 #[derive(Debug, Args)]
 struct KeyScopeArgs {
     /// One key
-    #[arg(value_parser = crate::key_parser(), required_unless_present_any = ["prefix", "start"])]
+    #[arg(value_parser = crate::key_parser(), required_unless_present_any = ["prefix", "start", "lock"])]
     #[arg(conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<Key>,
 
@@ -92,7 +93,12 @@ struct KeyScopeArgs {
     #[arg(long, value_name = "KEY", value_parser = crate::key_parser(), requires = "start")]
     end: Option<Key>,
 
-    /// Confirm an empty --prefix or --start, which matches every key
+    /// The keys of the locks whose names have this prefix. Taking a lock needs readwrite
+    #[arg(long, value_name = "PREFIX", value_parser = crate::key_parser())]
+    #[arg(conflicts_with_all = ["key", "prefix", "start", "end"])]
+    lock: Option<Key>,
+
+    /// Confirm an empty --prefix, --start or --lock, which matches every key
     #[arg(long)]
     all: bool,
 }
@@ -101,10 +107,17 @@ impl Role {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let (done, change) = match self.command.unwrap_or(RoleCommand::List) {
             RoleCommand::List => return print_roles(client, format).await,
-            RoleCommand::Add { name } => (format!("added the role {name}"), Change::AddRole { role: name }),
+            RoleCommand::Add { name } => {
+                client.admin().change_users(&Change::AddRole { role: name.clone() }).await?;
+                if name == OPERATOR {
+                    warn_about_built_in_name();
+                }
+                return print_confirmation(&format!("added the role {name}"), format);
+            }
             RoleCommand::Del { name } => (format!("deleted the role {name}"), Change::DeleteRole { role: name }),
             RoleCommand::Allow { name, access, keys, ring } => {
                 all_keys::check_confirmed(keys.is_empty(), keys.all, "grant")?;
+                [&keys.key, &keys.prefix, &keys.lock].into_iter().flatten().for_each(warn_about_wildcard);
                 let keyspace = if ring { KeyspaceKind::Ring } else { KeyspaceKind::Kv };
                 let access = match access {
                     AccessArg::Read => Access::Read,
@@ -124,16 +137,34 @@ impl Role {
 
 impl KeyScopeArgs {
     fn is_empty(&self) -> bool {
-        self.prefix.iter().chain(&self.start).any(|key| key.as_bytes().is_empty())
+        self.prefix.iter().chain(&self.start).chain(&self.lock).any(|key| key.as_bytes().is_empty())
     }
 
     fn into_scope(self) -> Scope {
-        match (self.key, self.prefix) {
-            (Some(key), _) => Scope::Key(key),
-            (None, Some(prefix)) => Scope::Prefix(prefix),
-            (None, None) => Scope::Range { start: self.start.unwrap_or_default(), end: self.end },
+        match (self.key, self.prefix, self.lock) {
+            (Some(key), ..) => Scope::Key(key),
+            (None, Some(prefix), _) => Scope::Prefix(prefix),
+            (None, None, Some(names)) => Scope::of_locks(&names),
+            (None, None, None) => Scope::Range { start: self.start.unwrap_or_default(), end: self.end },
         }
     }
+}
+
+/// Warns if a key or a prefix looks like a pattern. It is still granted, because a key may contain `*`.
+pub(super) fn warn_about_wildcard(given: &Key) {
+    if given.as_bytes().ends_with(b"*") {
+        output::print_to_stderr(&format!(
+            "warning: the * in {given:?} is an ordinary character, not a wildcard. A prefix without it covers every name \
+             that begins with that prefix."
+        ));
+    }
+}
+
+pub(super) fn warn_about_built_in_name() {
+    output::print_to_stderr(
+        "warning: this is an ordinary role named operator, which has only the permissions from `muster role allow`. To use \
+         the built-in role instead, run `muster role del operator`, and grant it again.",
+    );
 }
 
 async fn allow(client: &Client, role: String, permission: Permission, format: Format) -> Result<(), Failure> {

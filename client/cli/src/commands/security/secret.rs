@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use muster_client::api::cluster::Status as NodeStatus;
 use muster_client::api::health::ClusterHealth;
 use muster_client::{Client, Error, Registry, Source};
+use muster_doctor::OldProfiles;
 use muster_secret::{CertificateAuthority, GENERATION, SecretFile, Secrets, Stage};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -49,9 +51,12 @@ enum SecretCommand {
         if_missing: bool,
     },
     /// Perform the next of the three rotation steps. Copy the file to all servers after each step
+    ///
+    /// The second step cuts off the profiles from before the first. So it is refused while a user has an open connection
+    /// with such a profile, or has used one for its latest connection since the first step.
     Rotate {
         file: PathBuf,
-        /// Do not check that all nodes and the given registries have the secret file from the previous rotation step
+        /// Only warn if old profiles are in use, or if a node or a given registry lacks the file from the previous step
         #[arg(long)]
         force: bool,
     },
@@ -100,9 +105,14 @@ async fn rotate_secret(file: &Path, force: bool, connect: &ConnectOptions) -> Re
     let next = secrets
         .next_rotation_stage()
         .map_err(|why| command_failure(format!("failed to rotate {}: {why}", file.display())))?;
-    if !force {
-        check_registries_have_secret(connect, &secrets).await?;
-        wait_until_nodes_have_secret(&connect.build_client()?, &secrets, connect.timeout()).await?;
+    if force {
+        let obstacle = find_obstacle(connect, &secrets, Duration::ZERO).await;
+        if let Some(what) = obstacle.unwrap_or_else(|error| Some(format!("failed to check the cluster: {error}"))) {
+            output::print_to_stderr(&format!("warning: --force overrides this check: {what}"));
+        }
+    } else if let Some(what) = find_obstacle(connect, &secrets, connect.timeout()).await? {
+        let message = format!("{what}\nNothing was changed. Use --force to go ahead anyway.");
+        return Err(Failure::new(Status::ConditionNotMet, message));
     }
     write_private_file(file, &next.to_text())?;
     // Wait for the reload, so that servers that share this file accept new profiles once the command exits.
@@ -119,9 +129,29 @@ async fn rotate_secret(file: &Path, force: bool, connect: &ConnectOptions) -> Re
     Ok(output::print_line(&format!("step {done}. Copy the file to all nodes and registries.{then}"))?)
 }
 
-/// Checks that each registry has the current secret file. A registry without it would reject the nodes after the next
-/// rotation step.
-async fn check_registries_have_secret(connect: &ConnectOptions, secrets: &Arc<Secrets>) -> Result<(), Failure> {
+/// Says what the next step would lock out, if that is still so after `wait`.
+async fn find_obstacle(
+    connect: &ConnectOptions,
+    secrets: &Arc<Secrets>,
+    wait: Duration,
+) -> Result<Option<String>, Error> {
+    if let Some(what) = check_registries(connect, secrets).await? {
+        return Ok(Some(what));
+    }
+    // Ask as the holder of the secret, because an ordinary --user would not see the profiles of others.
+    let client =
+        connect.client_builder(connect.timeout())?.credentials(connect.credentials_without_login()?).build()?;
+    let deadline = Instant::now() + wait;
+    loop {
+        match check_cluster(&client, secrets).await? {
+            Some(_) if Instant::now() < deadline => tokio::time::sleep(RELOAD_DELAY / 2).await,
+            obstacle => return Ok(obstacle),
+        }
+    }
+}
+
+/// Reports a registry that lacks the current secret file, because it would reject the nodes after the next step.
+async fn check_registries(connect: &ConnectOptions, secrets: &Arc<Secrets>) -> Result<Option<String>, Error> {
     let mut credentials = connect.credentials_without_login()?;
     credentials.issuer = Some(secrets.clone());
     for registry in connect.configured_registries()? {
@@ -130,55 +160,67 @@ async fn check_registries_have_secret(connect: &ConnectOptions, secrets: &Arc<Se
             .clusters()
             .await
         {
-            let what = format!("the registry is unreachable or lacks the current secret file: {error}");
-            return Err(Failure::new(
-                Status::ConditionNotMet,
-                format!("{what}\nNothing was changed. Use --force to skip this check."),
-            ));
+            return Ok(Some(format!("the registry is unreachable or lacks the current secret file: {error}")));
         }
     }
-    Ok(())
+    Ok(None)
 }
 
-/// Waits until every node has the current secret file, because a node that falls two rotation steps behind would be
-/// locked out. The same goes for the archive.
-async fn wait_until_nodes_have_secret(client: &Client, secrets: &Secrets, timeout: Duration) -> Result<(), Failure> {
-    let deadline = Instant::now() + timeout;
-    loop {
-        // Let one node collect the others' statuses, because this command may be able to reach only one forwarded port.
-        let ClusterHealth { members, statuses, .. } = client.admin().cluster_health().await?;
-        let has_file = |id| {
-            let status = statuses.iter().find(|status| status.id == id);
-            // Ignore the status of a node that has no leader. Without a leader, the member list may be incomplete, so
-            // the check could miss a node that lacks the secret.
-            let status = status.filter(|status| status.leader.is_some());
-            status.is_some_and(|status| status.security.secrets == secrets.secret_names())
-        };
-        let behind: Vec<&str> = members.iter().filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
-        let leaders = statuses.iter().filter(|status| status.leader == Some(status.id));
-        let mut archives = leaders.filter_map(|leader| leader.archive.as_ref()).filter(|it| !it.location.is_empty());
-        let what = if !behind.is_empty() {
-            format!(
-                "these nodes are unreachable, have no leader, or lack the current secret file: {}",
-                behind.join(", ")
-            )
-        } else if let Some(archive) = archives.find(|archive| archive.secrets != secrets.secret_names()) {
-            format!("the archive {} does not accept the current secrets yet; run `muster doctor`", archive.location)
-        } else {
-            return Ok(());
-        };
-        if Instant::now() >= deadline {
-            return Err(Failure::new(
-                Status::ConditionNotMet,
-                format!("{what}\nNothing was changed. Use --force to skip this check."),
-            ));
-        }
-        tokio::time::sleep(RELOAD_DELAY / 2).await;
+/// Reports the nodes that lack the current secret file, because a node that falls two rotation steps behind would be
+/// locked out. The same goes for the archive, and for the clients with old profiles.
+async fn check_cluster(client: &Client, secrets: &Secrets) -> Result<Option<String>, Error> {
+    // Let one node collect the others' statuses, because this command may be able to reach only one forwarded port.
+    let ClusterHealth { members, statuses, .. } = client.admin().cluster_health().await?;
+    let has_file = |id| {
+        let status = statuses.iter().find(|status| status.id == id);
+        // Ignore the status of a node that has no leader. Without a leader, the member list may be incomplete, so
+        // the check could miss a node that lacks the secret.
+        let status = status.filter(|status| status.leader.is_some());
+        status.is_some_and(|status| status.security.secrets == secrets.secret_names())
+    };
+    let behind: Vec<&str> = members.iter().filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
+    let leaders = statuses.iter().filter(|status| status.leader == Some(status.id));
+    let mut archives = leaders.filter_map(|leader| leader.archive.as_ref()).filter(|it| !it.location.is_empty());
+    Ok(if !behind.is_empty() {
+        let names = behind.join(", ");
+        Some(format!("these nodes are unreachable, have no leader, or lack the current secret file: {names}"))
+    } else if let Some(archive) = archives.find(|archive| archive.secrets != secrets.secret_names()) {
+        Some(format!("the archive {} does not accept the current secrets yet; run `muster doctor`", archive.location))
+    } else {
+        describe_old_profiles(secrets, &statuses)
+    })
+}
+
+/// Says whom the next step would cut off, or returns `None` if no node knows of anybody and all nodes can tell.
+fn describe_old_profiles(secrets: &Secrets, statuses: &[NodeStatus]) -> Option<String> {
+    if !secrets.awaits_new_profiles() {
+        return None;
     }
+    let OldProfiles { connected, last_seen, unsure_nodes } = OldProfiles::from_statuses(statuses);
+    let groups = [
+        ("users who have an open connection with an old profile", Vec::from_iter(connected)),
+        ("users whose latest connection had an old profile", Vec::from_iter(last_seen)),
+        ("nodes that cannot tell, because they have started since step 1 or run an earlier release", unsure_nodes),
+    ];
+    let lines = groups.iter().filter(|(_, names)| !names.is_empty());
+    let lines = String::from_iter(
+        lines.map(|(what, names)| format!("\n  {what}: {}", output::escape_bytes(names.join(", ").as_bytes()))),
+    );
+    (!lines.is_empty()).then(|| {
+        format!(
+            "all nodes have the new secret, but step 2 cuts off the profiles from before step 1{lines}\nReplace each old \
+             profile with `muster user profile`, and let its client reconnect."
+        )
+    })
 }
 
 /// Writes a profile: the certificate files with which a client authenticates as `user`.
-pub(crate) async fn write_profile(connect: &ConnectOptions, user: &str, directory: &Path) -> Result<(), Failure> {
+pub(crate) async fn write_profile(
+    connect: &ConnectOptions,
+    user: &str,
+    directory: &Path,
+    ttl: Option<Duration>,
+) -> Result<(), Failure> {
     let no_secret = || Error::Invalid("only the cluster's secret can sign a profile; add --secret FILE".to_owned());
     let secrets = connect.open_secret_file()?.ok_or_else(no_secret)?.current();
     if directory.join("key.pem").exists() && !is_profile(directory) {
@@ -190,7 +232,7 @@ pub(crate) async fn write_profile(connect: &ConnectOptions, user: &str, director
     let missing = || Failure::new(Status::NotFound, format!("user {user} not found; create it with `muster user add`"));
     let generation = connect.build_client()?.admin().users().await?.users.remove(user).ok_or_else(missing)?.generation;
     let (certificate, key) =
-        secrets.newest_ca().issue_user_certificate(user, &generation).map_err(command_failure)?.to_pem();
+        secrets.newest_ca().issue_user_certificate(user, &generation, ttl).map_err(command_failure)?.to_pem();
     let extra_cas = match connect.credentials_without_login()?.ca {
         Some(ca) => String::from_utf8_lossy(&ca.read().map_err(command_failure)?).into_owned(),
         None => String::new(),

@@ -1,18 +1,20 @@
 //! `muster user`
 
-use std::io::{self, BufRead, IsTerminal, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 use muster_client::api::Key;
 use muster_client::api::quantity::Span;
-use muster_client::api::users::{Access, Change, KeyspaceKind, Permission, Scope};
+use muster_client::api::time::Time;
+use muster_client::api::users::{Access, Change, KeyspaceKind, OPERATOR, Permission, Scope};
 use muster_client::{Client, Consistency};
 use muster_common::settings::{Kind, Source};
-use muster_common::text;
+use muster_doctor::words::format_age;
+use muster_secret::MAX_PROFILE_TTL;
 
 use crate::all_keys;
-use crate::commands::security::secret;
+use crate::commands::security::{password, role, secret};
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
@@ -27,7 +29,10 @@ use crate::output::{self, Format};
   export MUSTER_TOKEN=$(muster user login --user root)
   muster user add alice
   muster user grant alice web           `muster role` defines the role web
-  muster user add shop --read config/ --write shop/ --save-profile shop")]
+  muster user grant alice operator      alice may see the status, and free a stuck lock
+  muster --user alice user passwd       alice changes her own password
+  muster user add shop --read config/ --write shop/ --lock shop/ --save-profile shop
+  muster user profile ci ci --ttl 1h")]
 pub(crate) struct User {
     #[command(subcommand)]
     command: Option<UserCommand>,
@@ -52,21 +57,33 @@ enum UserCommand {
         /// Like --read, but the user may write too. Both flags apply to both keyspaces
         #[arg(long, value_name = "PREFIX", value_parser = crate::key_parser())]
         write: Vec<Key>,
-        /// Confirm an empty prefix for --read or --write, which matches every key
+        /// Let the user take the locks whose names have this prefix. May be repeated
+        #[arg(long, value_name = "PREFIX", value_parser = crate::key_parser())]
+        lock: Vec<Key>,
+        /// Confirm an empty prefix for --read, --write or --lock, which matches every key
         #[arg(long)]
         all: bool,
         /// Write the user's profile to this directory, instead of asking for a password. It needs --secret
         #[arg(long, value_name = "DIR")]
         save_profile: Option<PathBuf>,
+        /// How long that profile is valid [default: ten years]
+        #[arg(long, value_name = "DURATION", requires = "save_profile", value_parser = parse_profile_ttl)]
+        ttl: Option<Duration>,
     },
-    /// Delete a user
+    /// Delete a user. Its roles and keys stay
     #[command(visible_alias = "delete")]
     Del {
         name: String,
     },
     /// Set a user's password, which revokes the user's profiles and tokens
+    ///
+    /// Every user may change their own password, by giving the current one. Setting another user's needs the role root.
     Passwd {
-        name: String,
+        /// The user [default: yourself]
+        name: Option<String>,
+        /// Change your own password without asking for confirmation
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Write the credentials of an application: ca.pem, cert.pem and key.pem. It needs --secret
     Profile {
@@ -75,13 +92,16 @@ enum UserCommand {
         /// The default for the reads of clients with this profile: linearizable or local
         #[arg(long, value_name = "LEVEL")]
         consistency: Option<Consistency>,
+        /// How long the profile is valid, such as 1h or 90d. Its open connections end then too [default: ten years]
+        #[arg(long, value_name = "DURATION", value_parser = parse_profile_ttl)]
+        ttl: Option<Duration>,
     },
     Login(Login),
     /// Revoke all profiles and tokens of a user
     Logout {
         name: String,
     },
-    /// Give a role to a user
+    /// Give a role to a user: root, operator, or one from `muster role add`
     Grant {
         name: String,
         role: String,
@@ -91,9 +111,9 @@ enum UserCommand {
         name: String,
         role: String,
     },
-    /// Disable authentication. The users and roles are kept
+    /// Turn authentication off for the whole cluster. The users and roles are kept
     Disable,
-    /// Enable authentication again
+    /// Turn authentication on again
     Enable,
 }
 
@@ -116,35 +136,41 @@ impl User {
         let (done, change) = match self.command.unwrap_or(UserCommand::List) {
             UserCommand::List => return print_users(client, format).await,
             UserCommand::Login(login) => return login.run(client, format).await,
-            UserCommand::Profile { name, directory, consistency } => {
-                secret::write_profile(connect, &name, &directory).await?;
+            UserCommand::Profile { name, directory, consistency, ttl } => {
+                secret::write_profile(connect, &name, &directory, ttl).await?;
                 if let Some(consistency) = consistency {
                     secret::write_private_file(&directory.join("consistency"), &format!("{consistency}\n"))?;
                 }
-                return print_confirmation(&format!("wrote the profile of {name} to {}", directory.display()), format);
+                return print_confirmation(&describe_profile(&name, &directory, ttl), format);
             }
             UserCommand::Logout { name } => {
                 (format!("revoked all profiles and tokens of {name}"), Change::LogOut { user: name })
             }
-            UserCommand::Add { name, no_password, read, write, all, save_profile } => {
-                let empty = read.iter().chain(&write).filter(|prefix| prefix.as_bytes().is_empty()).count();
+            UserCommand::Add { name, no_password, read, write, lock, all, save_profile, ttl } => {
+                let prefixes = || read.iter().chain(&write).chain(&lock);
+                let empty = prefixes().filter(|prefix| prefix.as_bytes().is_empty()).count();
                 all_keys::check_confirmed(empty > 0, all, "grant")?;
                 // In `--read '' --write "$P" --all`, the flag was not meant for an unset `P`.
                 if empty > 1 {
                     let message = "--all confirms only one empty prefix, but there are several; nothing was changed";
                     return Err(Failure::new(Status::Usage, message));
                 }
-                let permissions = [(Access::Read, read), (Access::ReadWrite, write)];
-                let permissions = permissions.iter().flat_map(|(access, prefixes)| allow_prefixes(*access, prefixes));
-                let user = NewUser { name, no_password, permissions: permissions.collect(), profile: save_profile };
+                prefixes().for_each(role::warn_about_wildcard);
+                let locks =
+                    lock.iter().map(|it| Permission::new(Access::ReadWrite, Scope::of_locks(it), KeyspaceKind::Kv));
+                let keys = allow_prefixes(Access::Read, &read).chain(allow_prefixes(Access::ReadWrite, &write));
+                let permissions = keys.chain(locks).collect();
+                let user = NewUser { name, no_password, permissions, profile: save_profile, ttl };
                 return print_confirmation(&user.add(connect, client, format).await?, format);
             }
-            UserCommand::Del { name } => (format!("deleted {name}"), Change::DeleteUser { user: name }),
-            UserCommand::Passwd { name } => (
-                format!("{name} has a new password"),
-                Change::SetPassword { password: read_new_password(&name)?, user: name },
-            ),
+            UserCommand::Del { name } => (describe_deletion(client, &name).await?, Change::DeleteUser { user: name }),
+            UserCommand::Passwd { name, yes } => {
+                return print_confirmation(&password::change(connect, client, name, yes).await?, format);
+            }
             UserCommand::Grant { name, role } => {
+                if role == OPERATOR && client.admin().users().await?.roles.contains_key(OPERATOR) {
+                    role::warn_about_built_in_name();
+                }
                 (format!("{name} has the role {role}"), Change::GrantRole { user: name, role })
             }
             UserCommand::Revoke { name, role } => {
@@ -163,26 +189,38 @@ struct NewUser {
     no_password: bool,
     permissions: Vec<Permission>,
     profile: Option<PathBuf>,
+    ttl: Option<Duration>,
 }
 
 impl NewUser {
     /// Adds the user with its role and profile, and returns a description of what was done.
     async fn add(self, connect: &ConnectOptions, client: &Client, format: Format) -> Result<String, Failure> {
-        let Self { name, no_password, permissions, profile } = self;
+        let Self { name, no_password, permissions, profile, ttl } = self;
         let existing = client.admin().users().await?;
         let has_secret = connect.open_secret_file()?.is_some();
         if profile.is_some() && !has_secret {
             return Err(Failure::new(Status::Usage, "only the cluster's secret can sign a profile; add --secret FILE"));
         }
+        if existing.users.contains_key(&name) {
+            let advice = "change its permissions with `muster role allow` and `muster user grant`";
+            return Err(Failure::new(Status::Failed, format!("the user {name} already exists; {advice}")));
+        }
         if let Some(directory) = profile.as_ref().filter(|directory| directory.join("key.pem").exists()) {
             return Err(Failure::new(Status::Failed, format!("{} has a profile already", directory.display())));
         }
-        if !permissions.is_empty() && existing.roles.contains_key(&name) {
-            let advice = format!("the role {name} exists already; use `muster user grant`, or delete that role first");
+        let is_held = existing.users.values().any(|user| user.roles.contains(&name));
+        if !permissions.is_empty() && (existing.roles.contains_key(&name) || name == OPERATOR && is_held) {
+            let advice = format!(
+                "the permissions would go into a new role with the user's name, but the role {name} already exists. Add \
+                 the user without --read, --write and --lock and use `muster user grant`, or choose another name"
+            );
             return Err(Failure::new(Status::Failed, advice));
         }
+        if !permissions.is_empty() && name == OPERATOR {
+            role::warn_about_built_in_name();
+        }
 
-        let password = if no_password || profile.is_some() { None } else { Some(read_new_password(&name)?) };
+        let password = if no_password || profile.is_some() { None } else { Some(password::read_new(&name)?) };
         client.admin().change_users(&Change::AddUser { user: name.clone(), password }).await?;
         let mut done = format!("added {name}");
         if existing.users.is_empty() && !has_secret {
@@ -202,12 +240,41 @@ impl NewUser {
         if let Some(directory) = profile {
             let context =
                 format!("added {name}, but failed to write its profile; retry that with `muster user profile`");
-            secret::write_profile(connect, &name, &directory)
+            secret::write_profile(connect, &name, &directory, ttl)
                 .await
                 .map_err(|failure| failure.with_context(&context))?;
-            done += &format!("\nwrote the profile of {name} to {}", directory.display());
+            done += &format!("\n{}", describe_profile(&name, &directory, ttl));
         }
         Ok(done)
+    }
+}
+
+fn describe_profile(name: &str, directory: &Path, ttl: Option<Duration>) -> String {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let expiry = ttl.map(|ttl| format!("; it expires at {}", Time::At((now + ttl).as_secs()))).unwrap_or_default();
+    format!("wrote the profile of {name} to {}{expiry}", directory.display())
+}
+
+/// Describes the deletion of a user, with the roles that nobody else has.
+async fn describe_deletion(client: &Client, name: &str) -> Result<String, Failure> {
+    let mut all = client.admin().users().await?;
+    let mut done = format!("deleted {name}");
+    for role in all.users.remove(name).into_iter().flat_map(|user| user.roles) {
+        if all.roles.contains_key(&role) && !all.users.values().any(|user| user.roles.contains(&role)) {
+            let (shown, quoted) = (output::escape_bytes(role.as_bytes()), output::shell_quote(&role));
+            done += &format!(
+                "\nthe role {shown} has no user now, but it and its keys stay; `muster role del {quoted}` deletes the role"
+            );
+        }
+    }
+    Ok(done)
+}
+
+fn parse_profile_ttl(text: &str) -> Result<Duration, String> {
+    match text.parse::<Span>() {
+        Ok(Span(ttl)) if (Duration::from_secs(1)..=MAX_PROFILE_TTL).contains(&ttl) => Ok(ttl),
+        Ok(_) => Err(format!("it must be 1s to {}", format_age(MAX_PROFILE_TTL))),
+        Err(error) => Err(error.to_string()),
     }
 }
 
@@ -288,35 +355,8 @@ async fn print_users(client: &Client, format: Format) -> Result<(), Failure> {
     Ok(())
 }
 
-fn read_new_password(name: &str) -> Result<String, Failure> {
-    if !io::stdin().is_terminal() {
-        return read_first_line(io::stdin()).map_err(|error| {
-            Failure::new(Status::Usage, format!("expected the new password on standard input, but {error}"))
-        });
-    }
-    let password = output::prompt_password(&format!("New password of {name}: "))?;
-    if output::prompt_password("Again: ")? == password {
-        Ok(password)
-    } else {
-        Err(Failure::new(Status::Failed, "the passwords differ; nothing was changed"))
-    }
-}
-
-/// Returns the first line without waiting for the end of the input, which a program that drives us may keep open.
-fn read_first_line(input: impl Read) -> io::Result<String> {
-    let mut input = text::Decoder::new(input).take(text::MAX_SETTINGS_BYTES);
-    match input.by_ref().lines().next().transpose()? {
-        None => Err(io::Error::other("it is empty")),
-        Some(_) if input.limit() == 0 => Err(io::Error::other("its first line is too long")),
-        // Nobody could type this password, or pass it in a flag or a variable.
-        Some(line) => text::refuse_nul(line.as_bytes()).map(|()| line),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     #[test]
     fn only_a_new_name_is_checked() {
         let parse = |words: &[&str]| {
@@ -327,16 +367,5 @@ mod tests {
             assert_eq!([parse(&["user", "add", name]), parse(&["role", "add", name])], [is_valid; 2], "{name:?}");
             assert!(parse(&["-u", &format!("{name}:pw"), "user", "del", name]), "{name:?}");
         }
-    }
-
-    #[test]
-    fn a_new_password_has_no_byte_order_mark_and_no_newline() {
-        for input in [&b"pw "[..], b"\xef\xbb\xbfpw \r\n", b"\xff\xfep\0w\0 \0\r\0\n\0", b"pw \nmore"] {
-            assert_eq!(read_first_line(input).unwrap(), "pw ");
-        }
-        for input in [&b""[..], b"p\0w\0\n\0", b"p\xe4ss\n"] {
-            assert!(read_first_line(input).is_err(), "{input:?}");
-        }
-        assert_eq!(read_first_line(io::repeat(b'a')).unwrap_err().to_string(), "its first line is too long");
     }
 }

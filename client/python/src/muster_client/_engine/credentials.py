@@ -48,6 +48,10 @@ class Credentials:
         """Verifies `ANY_SERVER`. It trusts only CAs from a cluster secret, as others may sign that name too."""
         return self._contexts.current()[1]
 
+    def current_login(self) -> tuple[str | None, ssl.SSLContext | None]:
+        """Returns a value that changes when the token, the profile or the certificates are replaced."""
+        return self.authorization, self._contexts.current()[0]
+
     def _load_contexts(self) -> tuple[ssl.SSLContext | None, ssl.SSLContext | None]:
         if self._settings.ca is None and self._settings.cert is None:
             return None, None

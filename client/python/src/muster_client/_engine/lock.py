@@ -91,7 +91,7 @@ class LockKeeper(LeaseKeeper):
 
     async def _poll_until_acquired(self, deadline: float) -> Holder:
         while True:
-            authorization = self.engine.credentials.authorization
+            login = self.engine.credentials.current_login()
             try:
                 if self.remaining == 0:
                     await self._replace_lease()
@@ -103,8 +103,8 @@ class LockKeeper(LeaseKeeper):
             except NotFoundError:
                 self._mark_lost("its lease has ended")
             except AuthenticationError:
-                # If only the old token has expired during the poll, the lease keeps its position in the queue.
-                if authorization == self.engine.credentials.authorization:
+                # If only the old token or profile has expired in the poll, the lease keeps its position in the queue.
+                if login == self.engine.credentials.current_login():
                     raise
             except LockHeldError:
                 if now() >= deadline:

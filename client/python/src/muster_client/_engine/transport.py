@@ -124,6 +124,10 @@ class Transport:
         await self._exchange(attempt, [address], None, started + limit)
         return now() - started
 
+    def has_outdated_tls(self, connection: Connection) -> bool:
+        """Returns whether the profile or the certificates have been replaced since the connection was opened."""
+        return connection.context is not self._tls_settings(connection.endpoint)[0]
+
     def avoid(self, connection: Connection) -> None:
         """Makes later requests prefer the other addresses of the connection's endpoint."""
         self._resolver(connection.endpoint).avoid(connection.address)
@@ -219,6 +223,7 @@ class Transport:
         if idle := self.pool.take(attempt.endpoint, addresses[0], self._tls_settings(attempt.endpoint)[0]):
             idle.attach()
             return idle
+        self.pool.close_if(self.has_outdated_tls)
         unused: list[Connection] = []
         failures: list[NoResponseError] = []
 
@@ -282,7 +287,10 @@ def _describe_failure(endpoint: str, step: Step, error: Exception, *, was_sent: 
         reason = f"timed out {step.value}"
         cause = Cause.CONNECT_TIMEOUT if step is Step.CONNECT else Cause.SLOW
     elif isinstance(error, ssl.SSLCertVerificationError):
-        reason = f"the server's certificate is not trusted ({error.verify_message}); check the profile or the CA"
+        reason = (
+            f"the server's certificate is not trusted ({error.verify_message}); check the profile or the CA, "
+            "which must be replaced when the secret is rotated"
+        )
         cause = Cause.CERTIFICATE
     elif isinstance(error, ssl.SSLError) and (alert := _CERTIFICATE_ALERT.search(str(error))):
         reason = f"the server rejects the client's certificate ({alert[0]}); check the profile or the certificate"

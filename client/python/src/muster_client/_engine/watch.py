@@ -68,6 +68,9 @@ class EventStream:
                 for message in self._cursor.handle_data(data):
                     messages.append(message)
                     self._engine.cluster.observe_revision(message.event.revision if message.event else None)
+                if self._engine.transport.has_outdated_tls(connection):
+                    # Move to a new profile, so that a rotation of the secret need not wait for this watch.
+                    self.disconnect()
             except NoResponseError as error:
                 logger.info("watch disconnected from %s", error)
                 self._lacks_heartbeat = bool(self._follower and self._follower.is_abandoned)
@@ -79,7 +82,7 @@ class EventStream:
                 self._engine.cluster.routes.record_failure(connection.endpoint, now())
                 self._engine.discovery.search_registries_when_due()
             except AuthenticationError:
-                # The node is healthy, and the client may have a new token.
+                # The node is healthy, and the client may have a new token or profile.
                 self.disconnect()
             except MusterError as error:
                 self._final_error = error
@@ -107,7 +110,9 @@ class EventStream:
             return await self._engine.transport.read_stream(connection, IDLE_TIMEOUT)
 
         def absorb(data: bytearray) -> bool:
-            if on_progress is None or (completed := self._cursor.handle_plain_progress(data)) is None:
+            if on_progress is None or self._engine.transport.has_outdated_tls(connection):
+                return False
+            if (completed := self._cursor.handle_plain_progress(data)) is None:
                 return False
             follower.waiting_since = now()
             on_progress(completed)

@@ -84,19 +84,21 @@ pub(super) async fn get_leader(app: &AppState, request: &HttpRequest) -> Result<
 pub(super) async fn get_node_status(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
     let mut status = local_node_status(app);
-    if !is_root(app, request) {
+    if !is_operator_or_root(app, request) {
         hide_clients(&mut status);
     }
     Ok(response::ok_json(&status))
 }
 
-pub(super) fn is_root(app: &AppState, request: &HttpRequest) -> bool {
-    app.gate.check_privilege(&caller(request), PrivilegeLevel::Root).is_ok()
+/// Whether the caller has the role `operator`, or may do everything.
+pub(super) fn is_operator_or_root(app: &AppState, request: &HttpRequest) -> bool {
+    app.gate.check_privilege(&caller(request), PrivilegeLevel::Operator).is_ok()
 }
 
-/// Removes the names and addresses of clients, which only root may learn.
+/// Removes the names and addresses of clients, which only root and operators may learn.
 pub(super) fn hide_clients(status: &mut Status) {
     status.conditions.iter_mut().for_each(|condition| condition.client = None);
+    status.security.profiles = None;
 }
 
 pub(super) fn local_node_status(app: &AppState) -> Status {

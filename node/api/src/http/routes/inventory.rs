@@ -2,9 +2,9 @@
 
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::users::KeyspaceKind;
-use muster_server::service::inventory::{self, UsageCounter};
-use muster_store::model::ReadError;
+use muster_server::service::inventory::{self, LeaseFilter, UsageCounter};
 use muster_store::model::kv::keys::KeySet;
+use muster_store::model::{Keys, ReadError};
 use serde::Serialize;
 
 use super::lease;
@@ -84,8 +84,11 @@ pub(super) async fn list_leases(app: &AppState, request: &HttpRequest) -> Result
     // Wait for a leader first. Otherwise this request would occupy one of the few scan permits while it waits, and
     // block scans that need no leader.
     app.keyspace.ensure_linearizable(tokio::time::Instant::now() + timeout).await?;
-    respond_with_scan_summary(app, request, KeyspaceKind::Kv, |keys| {
-        inventory::list_leases(&app.keyspace, keys, granted_only, after, limit, timeout)
+    respond_with_scan_summary(app, request, KeyspaceKind::Kv, async |visible| {
+        // Anyone who learns the id of a lease without keys can revoke it, so it is only for those who may read all keys.
+        let with_empty = app.gate.readable_keys(&caller(request), KeyspaceKind::Kv)? == KeySet::union_of([&Keys::ALL]);
+        let filter = LeaseFilter { visible, granted_only, with_empty };
+        Ok::<_, ApiError>(inventory::list_leases(&app.keyspace, filter, after, limit, timeout).await?)
     })
     .await
 }
@@ -115,7 +118,7 @@ pub(super) async fn list_locks(app: &AppState, request: &HttpRequest) -> Result<
     .await
 }
 
-/// Responds with the summary that `make` computes from the keys that the caller may read. Such scans are expensive, so
+/// Responds with the summary that `make` computes from the keys that the caller may see. Such scans are expensive, so
 /// this first waits for one of a few permits. Stops if the client disconnects.
 async fn respond_with_scan_summary<T: Serialize, E: Into<ApiError>, F: Future<Output = Result<T, E>>>(
     app: &AppState,
@@ -124,16 +127,16 @@ async fn respond_with_scan_summary<T: Serialize, E: Into<ApiError>, F: Future<Ou
     make: impl FnOnce(KeySet) -> F,
 ) -> Result<HttpResponse, ApiError> {
     app.keyspace.check_serves_reads()?;
-    let readable = app.gate.readable_keys(&caller(request), space)?;
+    let visible = app.gate.visible_keys(&caller(request), space)?;
     let _permit = begin_long_wait(app, request)?;
     muster_listener::disable_response_timeout(request);
     let made = async {
         let semaphore = if space == KeyspaceKind::Ring { &app.ring_scan_permits } else { &app.kv_scan_permits };
         let _overview_permit = semaphore.acquire().await;
-        make(readable.clone()).await.map_err(Into::into)
+        make(visible.clone()).await.map_err(Into::into)
     };
     let overview = cancel_on_disconnect(request, made).await??;
-    if app.gate.readable_keys(&caller(request), space)? != readable {
+    if app.gate.visible_keys(&caller(request), space)? != visible {
         return Err(ReadError::NotReady("the permissions changed during the request; try again".to_owned()).into());
     }
     Ok(response::charge_to_memory_budget(response::ok_json(&overview), request, &app.response_budget)?)

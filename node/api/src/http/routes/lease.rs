@@ -14,12 +14,12 @@ use muster_api::users::{Access, KeyspaceKind};
 use muster_api::{ErrorCode, Key};
 use muster_server::service::lock::{Contender, LockLease, LockName, LockRequest};
 use muster_server::service::lock_limit::LockLimit;
-use muster_store::model::{Keys, LeaseId, Lifetime, Operation, WriteError, Written};
+use muster_store::model::{Keys, LeaseId, Lifetime, Operation, Rejection, WriteError, Written};
 
 use super::kv::{self, WriteOptions};
-use super::txn;
+use super::{cluster, txn};
 use crate::AppState;
-use crate::gate::Denial;
+use crate::audit::Action;
 use crate::http::error::ApiError;
 #[cfg(test)]
 use crate::http::openapi::{params, responses::*};
@@ -164,7 +164,7 @@ pub(super) async fn acquire_lock(
     let _permit = begin_long_wait(app, request)?;
     let caller = caller(request);
     // Shorten the wait instead of cancelling it, so that a client that logs in again keeps its position in the queue.
-    let token_time_left = app.gate.token_time_left(&caller).filter(|left| *left < wait);
+    let login_time_left = app.gate.login_time_left(&caller).filter(|left| *left < wait);
     let wanted = LockRequest {
         name: lock,
         author: caller.author.clone(),
@@ -172,7 +172,7 @@ pub(super) async fn acquire_lock(
         lease,
         value,
         limit,
-        wait: Some(token_time_left.unwrap_or(wait)),
+        wait: Some(login_time_left.unwrap_or(wait)),
         timeout,
     };
     let allow = || {
@@ -183,7 +183,7 @@ pub(super) async fn acquire_lock(
         cancel_on_disconnect(request, app.gate.run_while_authorized(allow, app.keyspace.acquire_lock(&wanted))).await?;
     match locked? {
         Ok(Some(holder)) => Ok(holder_response(app, holder)),
-        Ok(None) if token_time_left.is_some() => Err(Denial::TokenExpired.into()),
+        Ok(None) if login_time_left.is_some() => Err(caller.expiry_denial().into()),
         Ok(None) => Err(ApiError::new(ErrorCode::LockHeld, format!("another client holds the lock `{name}`"))),
         Err(WriteError::ConditionFailed { .. }) => Err(ApiError::bad_request(format!(
             "this lease already holds or waits for the lock `{name}` with another `limit`; send the same limit, or use \
@@ -219,6 +219,8 @@ pub(super) async fn get_lock_holder(
 }
 
 /// Release a lock.
+///
+/// The role `operator` may release any lock. The lease and its other keys stay.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/locks/{name}", tag = "leases", operation_id = "unlock",
     params(
@@ -242,8 +244,20 @@ pub(super) async fn release_lock(
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
     let token = token.ok_or_else(|| ApiError::bad_request("the query parameter `token` is missing"))?;
-    let lock = authorize_lock(app, request, &name, Access::ReadWrite).await?;
-    match app.keyspace.release_lock(&lock, token, &caller(request).author, timeout).await? {
+    let caller = caller(request);
+    let released = match authorize_lock(app, request, &name, Access::ReadWrite).await {
+        Ok(lock) => app.keyspace.release_lock(&lock, token, &caller.author, timeout).await?,
+        Err(denied) if denied.reason_if_forbidden().is_some() && cluster::is_operator_or_root(app, request) => {
+            let lock = LockName::new(&name);
+            let freed = app.keyspace.free_lock(&lock, token, &caller.author, timeout);
+            match caller.audit(Action::FreeLock { name: &name, token }, freed).await {
+                Err(WriteError::Rejected(Rejection::NoKey)) => None,
+                freed => Some(freed?),
+            }
+        }
+        Err(error) => return Err(error),
+    };
+    match released {
         Some(revision) => Ok(response::ok_json(&DeleteResponse { key: name, revision, existed: true })),
         None => {
             let message =

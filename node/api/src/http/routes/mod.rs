@@ -207,7 +207,7 @@ routes! {
     ConfigValue "/cluster/config/{name}" { PUT by Root as Write => cluster::set_config(app, request, payload, part), }
     Revision "/cluster/revision" { POST by Root as Write => cluster::raise_revision(app, request, payload), }
     Check "/cluster/check" {
-        GET | HEAD by Root as Write => cluster::get_check_report(app, request),
+        GET | HEAD by Operator as Write => cluster::get_check_report(app, request),
         POST by Root as Write => cluster::start_check(app, request, payload),
     }
     Finalize "/cluster/upgrade/finalize" { POST by Root as Write => cluster::finalize_upgrade(app, request, payload), }
@@ -227,6 +227,7 @@ routes! {
         POST by Root as Write => users::change_users_or_roles(app, request, payload),
     }
     WhoAmI "/whoami" { GET | HEAD by User as Local => whoami::get_identity(app, request), }
+    Password "/password" { POST by User as Write => users::change_own_password(app, request, payload), }
     Login "/login" { POST by User as Local => users::handle_login(app, request, payload), }
 
     Version "/version" { GET | HEAD by Anyone as Health => gateway::get_etcd_version(request), }

@@ -39,7 +39,7 @@ const RING_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct ClusterReportCache {
     pub(super) cluster_name: String,
-    /// The health as root sees it, and as other users do.
+    /// The health as root and operators see it, and as other users do.
     health: CachedReport<[ClusterHealth; 2]>,
     events: CachedReport<ClusterEvents>,
     /// The combined traffic of all nodes, and the names of the nodes that did not respond.
@@ -64,10 +64,10 @@ impl ClusterReportCache {
 pub(super) async fn get_cluster_health(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
     let _permit = begin_long_wait(app, request)?;
-    let [for_root, for_others] =
+    let [for_operators, for_others] =
         &*get_cached_or_refresh(&app.cluster_reports.health, collect_cluster_health(app)).await;
     recheck_privilege(app, request)?;
-    let health = if cluster::is_root(app, request) { for_root } else { for_others };
+    let health = if cluster::is_operator_or_root(app, request) { for_operators } else { for_others };
     Ok(response::charge_to_memory_budget(response::ok_json(health), request, &app.response_budget)?)
 }
 
@@ -103,7 +103,7 @@ pub(super) async fn get_cluster_traffic(app: &AppState, request: &HttpRequest) -
     app.keyspace.check_has_data()?;
     let _permit = begin_long_wait(app, request)?;
     let (rows, silent) = &*get_cached_or_refresh(&app.cluster_reports.traffic, collect_cluster_traffic(app)).await;
-    let traffic = rows.visible_traffic(&caller(request).rights(&app.gate.users())?, depth, silent.clone());
+    let traffic = rows.visible_traffic(caller(request).unprivileged_name(&app.gate.users())?, depth, silent.clone());
     Ok(response::charge_to_memory_budget(response::ok_json(&traffic), request, &app.response_budget)?)
 }
 
@@ -143,9 +143,9 @@ async fn collect_cluster_health(app: &AppState) -> [ClusterHealth; 2] {
         let (cluster, members) = (evidence.cluster.clone(), members.clone());
         ClusterHealth { local: app.identity.node_id(), cluster, findings, summary, members, statuses }
     };
-    let for_root = diagnose(&evidence);
+    let for_operators = diagnose(&evidence);
     evidence.nodes.iter_mut().flat_map(|node| &mut node.status).for_each(cluster::hide_clients);
-    [for_root, diagnose(&evidence)]
+    [for_operators, diagnose(&evidence)]
 }
 
 async fn collect_cluster_events(app: &AppState) -> ClusterEvents {

@@ -7,12 +7,12 @@ use actix_web::{HttpRequest, HttpResponse};
 use muster_api::key::MAX_STORED_KEY;
 use muster_api::quantity::Span;
 use muster_api::users::{
-    Change, ROOT, Scope, Token, TokenRequest, {self as json},
+    Change, PasswordChange, ROOT, Scope, Token, TokenRequest, {self as json},
 };
 use muster_api::{ErrorCode, Key};
+use muster_store::model::Keys;
 use muster_store::model::auth::roles::Permission;
 use muster_store::model::auth::users::{Secrets, UserChange, fingerprint};
-use muster_store::model::{Keys, Rights};
 use serde::Serialize;
 
 use crate::AppState;
@@ -22,7 +22,7 @@ use crate::http::error::ApiError;
 use crate::http::openapi::{params, responses::*};
 use crate::http::query::{self, Query};
 use crate::http::{body, caller, response};
-use crate::security;
+use crate::{denials, security};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(12 * 3_600);
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -40,7 +40,7 @@ struct UsersChanged {
 
 /// List users and roles.
 ///
-/// Without the `root` role, the response contains only the caller and the caller's roles.
+/// Without the role `root` or `operator`, the response contains only the caller and the caller's roles.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/users", tag = "users", operation_id = "users",
     responses(
@@ -54,9 +54,9 @@ pub(super) async fn list_users_and_roles(app: &AppState, request: &HttpRequest) 
     app.gate.wait_briefly_for_user_changes().await;
     let caller = caller(request);
     let all = app.gate.users();
-    let rights = caller.rights(&all)?;
-    let users = all.users.iter().filter(|(name, _)| rights == Rights::All || rights == Rights::OfUser(name));
-    let is_shown = |role: &String| rights == Rights::All || users.clone().any(|(_, user)| user.roles.contains(role));
+    let only = caller.unprivileged_name(&all)?;
+    let users = all.users.iter().filter(|(name, _)| only.is_none_or(|only| only == *name));
+    let is_shown = |role: &String| only.is_none() || users.clone().any(|(_, user)| user.roles.contains(role));
     let roles = all.roles.iter().filter(|(name, _)| is_shown(name));
     Ok(response::ok_json(&json::Users {
         enabled: all.enabled,
@@ -99,7 +99,9 @@ pub(super) async fn change_users_or_roles(
     app.gate.wait_briefly_for_user_changes().await;
     app.gate.check_privilege(&caller, PrivilegeLevel::Root)?;
     let secrets = async |password: Option<String>| match password {
-        Some(password) => app.gate.authenticator.hash_password(password).await.map(|hash| Secrets::new(Some(hash))),
+        Some(password) => {
+            app.gate.authenticator.hash_password(caller.address, password).await.map(|hash| Secrets::new(Some(hash)))
+        }
         None => Ok(Secrets::new(None)),
     };
     let changes = match change {
@@ -129,7 +131,7 @@ pub(super) async fn change_users_or_roles(
         Change::DeleteUser { user } => vec![UserChange::DeleteUser(user)],
         Change::SetPassword { user, password } => vec![UserChange::SetPassword(user, secrets(Some(password)).await?)],
         Change::LogOut { user } => vec![UserChange::LogOut(user, Secrets::new(None))],
-        Change::GrantRole { user, role } => vec![UserChange::GrantRole(user, role)],
+        Change::GrantRole { user, role } => vec![app.gate.users().change_to_grant(user, role)],
         Change::RevokeRole { user, role } => vec![UserChange::RevokeRole(user, role)],
         Change::AddRole { role } => vec![UserChange::AddRole(role)],
         Change::DeleteRole { role } => vec![UserChange::DeleteRole(role)],
@@ -143,6 +145,38 @@ pub(super) async fn change_users_or_roles(
     };
     security::change_users(app, &caller, changes, timeout).await?;
     Ok(response::ok_json(&UsersChanged { enabled: app.gate.is_auth_enabled() }))
+}
+
+/// Change your own password.
+///
+/// This revokes all of your profiles and tokens. A wrong `current_password` gets 403, and counts as a failed login.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/password", tag = "users", operation_id = "changePassword",
+    params(params::Timeout),
+    request_body = PasswordChange,
+    responses(
+        (status = 200, body = UsersChanged, description = "Changed."),
+        BadRequest, Conflict, Overloaded, Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn change_own_password(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let timeout = Query::parse_timeout_only(request)?;
+    let (PasswordChange { current_password, password }, _share) =
+        body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
+    let caller = caller(request);
+    let Some(name) = caller.name().filter(|_| app.gate.is_auth_enabled()) else {
+        return Err(ApiError::new(ErrorCode::Conflict, "you have no password to change: authentication is disabled"));
+    };
+    // Otherwise, a stolen token or profile could be turned into a password.
+    let Some(login) = denials::log_in(app, caller.address, name, &current_password, timeout).await? else {
+        return Err(ApiError::new(ErrorCode::Forbidden, "the current password is wrong; nothing was changed"));
+    };
+    app.gate.change_own_password(&caller, &login, password, timeout).await??;
+    Ok(response::ok_json(&UsersChanged { enabled: true }))
 }
 
 /// Exchange a password for a token.

@@ -44,6 +44,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::kv;
 use crate::AppState;
+use crate::audit;
 use crate::gate::Caller;
 use crate::http::error::ApiError;
 #[cfg(test)]
@@ -196,7 +197,12 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
         let mut watch = watch?;
         Some(match watch.next_message().await {
             Ok(piece) => (piece, Some(watch)),
-            Err(error) => (vec![encode_error_event(&error)], None),
+            Err(error) => {
+                if let Some(reason) = error.reason_if_forbidden() {
+                    audit::log_denial(watch.caller.name(), watch.client, "GET /watch", None, reason);
+                }
+                (vec![encode_error_event(&error)], None)
+            }
         })
     });
     let pieces = streams::end_with(pieces.boxed_local(), ended.map(|denial| vec![encode_error_event(&denial.into())]));

@@ -29,6 +29,7 @@ pub(super) async fn get_identity(app: &AppState, request: &HttpRequest) -> Resul
         cluster_name: app.cluster_reports.cluster_name.clone(),
         user: caller.name().map(str::to_owned),
         root,
+        operator: caller.name().is_some_and(|name| users.is_operator(name)),
         permissions: if root { Vec::new() } else { granted.map(Permission::to_api_permission).collect() },
         roles,
         // The first request for the ring creates its layout.

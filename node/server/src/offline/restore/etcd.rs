@@ -14,6 +14,7 @@ use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use muster_api::key::MAX_STORED_KEY;
+use muster_api::users::ROOT;
 use muster_etcd_wire::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
 use muster_etcd_wire::{Message, grpc};
 use muster_store::model::LeaseId;
@@ -122,7 +123,15 @@ fn read_users_and_roles(file: &mut Bolt<impl Read + Seek>) -> io::Result<Users> 
         users.roles.insert(name, role.into());
         Ok(())
     })?;
+    revoke_undefined_roles(&mut users);
     Ok(users)
+}
+
+/// An undefined role grants nothing in etcd, but here it could be the built-in role `operator`.
+fn revoke_undefined_roles(users: &mut Users) {
+    for (_, user) in users.users.iter_mut() {
+        user.roles.retain(|role| role == ROOT || users.roles.contains_key(role));
+    }
 }
 
 fn decode_protobuf<M: Message>(value: Bytes) -> io::Result<M> {
@@ -134,6 +143,16 @@ fn decode_protobuf<M: Message>(value: Bytes) -> io::Result<M> {
 mod tests {
     use super::*;
     use crate::offline::restore::fuzz::build_etcd_snapshot;
+
+    #[test]
+    fn an_undefined_role_makes_no_operator() {
+        let mut users = Users::default();
+        users.roles.insert("web".to_owned(), Default::default());
+        let roles = ["operator", "root", "web"].map(str::to_owned).into();
+        users.users.insert("ann".to_owned(), User { secrets: Secrets::new(None), roles });
+        revoke_undefined_roles(&mut users);
+        assert_eq!(Vec::from_iter(&users.users["ann"].roles), ["root", "web"]);
+    }
 
     #[test]
     fn a_key_whose_lease_is_missing_is_kept_and_reported() {

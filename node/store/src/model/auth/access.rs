@@ -116,6 +116,7 @@ impl RequiredPermissions {
         match operation {
             Operation::Put(put, condition) => needs.add_put(put, access(condition)),
             Operation::Delete(key, condition) => needs.keys.push((access(condition), Keys::One(key.clone()))),
+            Operation::FreeLock { key, .. } => needs.keys.push((Access::ReadWrite, Keys::One(key.clone()))),
             Operation::DeletePrefix(prefix) => needs.keys.push((Access::Write, Keys::Prefix(prefix.clone()))),
             Operation::Txn(txn) => needs.add_txn(txn),
             Operation::Grant { .. } => {}

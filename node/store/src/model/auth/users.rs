@@ -5,6 +5,8 @@
 //! ```
 //!
 //! - The role `root` may do everything.
+//! - The role `operator` is built in wherever a user holds it and no role of that name is defined. No command of release
+//!   5.0 leads to that state, so a role that it has named `operator` stays an ordinary role after an upgrade.
 //! - While authentication is enabled, the user `root` exists and has that role.
 //! - A copy of [`Users`] shares its users and roles with the original, so a change copies only what it affects.
 
@@ -13,13 +15,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use muster_api::users::{Access, KeyspaceKind, ROOT};
+use muster_api::users::{Access, KeyspaceKind, OPERATOR, ROOT};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::roles::{Grants, Permission, Role};
-use crate::model::Keys;
 use crate::model::kv::keys::Span;
+use crate::model::{ClusterVersion, Keys};
 
 /// The limit on the encoded size of all users and roles, enough for about 5,000 of each. The size is limited because
 /// every change rewrites the whole `Users` record.
@@ -87,6 +89,10 @@ pub enum UserChange {
     Disallow(String, KeyspaceKind, Keys),
     /// Replaces only a user's signing key, which invalidates the user's tokens and profiles.
     LogOut(String, Secrets),
+    /// Grants the role `operator` to a user, even if no role of that name is defined.
+    GrantOperator(String),
+    /// Like [`Self::SetPassword`], but the user itself may be the author.
+    SetOwnPassword(String, Secrets),
 }
 
 /// Why a change is refused. New variants go at the end.
@@ -119,6 +125,19 @@ pub enum UserError {
     TooMany,
     #[error("cannot disable authentication on a cluster that uses --secret")]
     RequiredBySecret,
+    #[error("`operator` is a built-in role, which cannot be added, changed or deleted while a user has it")]
+    BuiltInRole,
+}
+
+impl UserChange {
+    /// Returns the cluster version from which the change may be written to the log.
+    pub(crate) fn required_version(&self) -> ClusterVersion {
+        if matches!(self, Self::GrantOperator(_) | Self::SetOwnPassword(..)) {
+            ClusterVersion::V9
+        } else {
+            ClusterVersion::FIRST
+        }
+    }
 }
 
 impl Users {
@@ -142,8 +161,8 @@ impl Users {
 
     fn apply_change(&mut self, change: UserChange) -> Result<(), UserError> {
         use UserChange::{
-            AddRole, AddUser, Allow, DeleteRole, DeleteUser, Disallow, Enable, GrantRole, LogOut, RevokeRole,
-            SetPassword,
+            AddRole, AddUser, Allow, DeleteRole, DeleteUser, Disallow, Enable, GrantOperator, GrantRole, LogOut,
+            RevokeRole, SetOwnPassword, SetPassword,
         };
         match change {
             AddUser(name, _) | AddRole(name) if !(1..=MAX_NAME).contains(&name.len()) => {
@@ -152,6 +171,12 @@ impl Users {
             DeleteUser(name) | DeleteRole(name) if self.enabled && name == ROOT => return Err(UserError::RootMustStay),
             RevokeRole(user, role) if self.enabled && user == ROOT && role == ROOT => {
                 return Err(UserError::RootMustStay);
+            }
+            // Defining the role would silently demote its users.
+            AddRole(role) | DeleteRole(role) | Allow(role, _) | Disallow(role, ..)
+                if role == OPERATOR && self.has_operator() =>
+            {
+                return Err(UserError::BuiltInRole);
             }
             Enable(true) if !self.users.contains_key(ROOT) => return Err(UserError::NoRootUser),
             Enable(true) if !self.is_root(ROOT) => return Err(UserError::NoRootRole),
@@ -163,7 +188,7 @@ impl Users {
             DeleteUser(name) => {
                 self.users.remove(&name).ok_or(UserError::NoUser)?;
             }
-            SetPassword(name, secrets) => self.user_mut(&name)?.secrets = secrets,
+            SetPassword(name, secrets) | SetOwnPassword(name, secrets) => self.user_mut(&name)?.secrets = secrets,
             LogOut(name, secrets) => self.user_mut(&name)?.secrets.signer = secrets.signer,
             GrantRole(user, role) => {
                 let exists = role == ROOT || self.roles.contains_key(&role);
@@ -173,6 +198,9 @@ impl Users {
                     return Err(UserError::NoRole);
                 }
                 user.roles.insert(role);
+            }
+            GrantOperator(user) => {
+                self.user_mut(&user)?.roles.insert(OPERATOR.to_owned());
             }
             RevokeRole(user, role) => {
                 self.user_mut(&user)?.roles.take(&role).ok_or(UserError::RoleNotGranted)?;
@@ -209,8 +237,27 @@ impl Users {
         self.users.get(user).is_some_and(|user| user.roles.contains(ROOT))
     }
 
+    /// Returns whether a user has the built-in role `operator`.
+    pub fn is_operator(&self, user: &str) -> bool {
+        !self.roles.contains_key(OPERATOR) && self.users.get(user).is_some_and(|user| user.roles.contains(OPERATOR))
+    }
+
+    /// Returns whether any user has the built-in role `operator`.
+    pub fn has_operator(&self) -> bool {
+        !self.roles.contains_key(OPERATOR) && self.users.values().any(|user| user.roles.contains(OPERATOR))
+    }
+
+    /// Returns the change that grants `role`. Only the built-in role `operator` needs a new cluster version.
+    pub fn change_to_grant(&self, user: String, role: String) -> UserChange {
+        if role == OPERATOR && !self.roles.contains_key(OPERATOR) {
+            UserChange::GrantOperator(user)
+        } else {
+            UserChange::GrantRole(user, role)
+        }
+    }
+
     /// Returns the [`fingerprint`] of a user's signing key.
-    pub(crate) fn fingerprint(&self, user: &str) -> Option<u64> {
+    pub fn fingerprint(&self, user: &str) -> Option<u64> {
         self.users.get(user).map(|user| fingerprint(&user.secrets.signer))
     }
 
@@ -258,8 +305,9 @@ impl fmt::Display for UserChange {
             Self::Enable(false) => write!(f, "allow requests without a user"),
             Self::AddUser(user, _) => write!(f, "add the user {user:?}"),
             Self::DeleteUser(user) => write!(f, "delete the user {user:?}"),
-            Self::SetPassword(user, _) => write!(f, "set the password of {user:?}"),
+            Self::SetPassword(user, _) | Self::SetOwnPassword(user, _) => write!(f, "set the password of {user:?}"),
             Self::GrantRole(user, role) => write!(f, "give the role {role:?} to {user:?}"),
+            Self::GrantOperator(user) => write!(f, "give the role {OPERATOR:?} to {user:?}"),
             Self::RevokeRole(user, role) => write!(f, "take the role {role:?} from {user:?}"),
             Self::LogOut(user, _) => write!(f, "revoke the profiles and tokens of {user:?}"),
             Self::AddRole(role) => write!(f, "add the role {role:?}"),

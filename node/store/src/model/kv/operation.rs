@@ -89,6 +89,13 @@ pub enum Operation {
     Revoke(LeaseId),
     /// Drops the history before this revision.
     Compact(u64),
+    /// Deletes a key of a lock. An operator needs no permission for that key.
+    FreeLock {
+        /// The key of a holder or a waiter.
+        key: Bytes,
+        /// The create revision that the key must have.
+        token: u64,
+    },
 }
 
 /// The new content of a key.
@@ -141,7 +148,9 @@ impl Operation {
     /// statistics and in the slow request log.
     pub fn access_kind_and_first_key_range(&self) -> Option<(Access, Keys)> {
         Some(match self {
-            Self::Put(Put { key, .. }, _) | Self::Delete(key, _) => (Access::Write, Keys::One(key.clone())),
+            Self::Put(Put { key, .. }, _) | Self::Delete(key, _) | Self::FreeLock { key, .. } => {
+                (Access::Write, Keys::One(key.clone()))
+            }
             Self::DeletePrefix(prefix) => (Access::Write, Keys::Prefix(prefix.clone())),
             Self::Txn(txn) => (if txn.is_read_only() { Access::Read } else { Access::Write }, txn.first_key_range()?),
             Self::Grant { .. } | Self::Revoke(_) | Self::Compact(_) => return None,
@@ -154,7 +163,9 @@ impl Operation {
         match self {
             Self::Put(..) | Self::Grant { .. } => true,
             Self::Txn(txn) => txn.any_step(&|step| step.stored_key().is_some()),
-            Self::Delete(..) | Self::DeletePrefix(_) | Self::Revoke(_) | Self::Compact(_) => false,
+            Self::Delete(..) | Self::DeletePrefix(_) | Self::Revoke(_) | Self::Compact(_) | Self::FreeLock { .. } => {
+                false
+            }
         }
     }
 
@@ -164,7 +175,12 @@ impl Operation {
         match self {
             Self::Put(put, _) => reads.add_put(put),
             Self::Txn(txn) => reads.add_txn(txn),
-            Self::Delete(..) | Self::DeletePrefix(_) | Self::Grant { .. } | Self::Revoke(_) | Self::Compact(_) => {}
+            Self::Delete(..)
+            | Self::DeletePrefix(_)
+            | Self::Grant { .. }
+            | Self::Revoke(_)
+            | Self::Compact(_)
+            | Self::FreeLock { .. } => {}
         }
         reads
     }
@@ -174,7 +190,7 @@ impl Operation {
         match self {
             Self::DeletePrefix(_) | Self::Revoke(_) => true,
             Self::Txn(txn) => txn.any_step(&|step| matches!(step, Step::Delete(Keys::Prefix(_) | Keys::Range { .. }))),
-            Self::Put(..) | Self::Delete(..) | Self::Grant { .. } | Self::Compact(_) => false,
+            Self::Put(..) | Self::Delete(..) | Self::Grant { .. } | Self::Compact(_) | Self::FreeLock { .. } => false,
         }
     }
 
@@ -185,7 +201,7 @@ impl Operation {
             Self::Txn(_) => self.may_delete_many_keys() || !self.data_read_when_applied().is_empty(),
             // A put without a value copies the stored value, which may be large.
             Self::Put(put, _) => put.value.is_none(),
-            Self::Delete(..) | Self::Grant { .. } => false,
+            Self::Delete(..) | Self::Grant { .. } | Self::FreeLock { .. } => false,
         }
     }
 }

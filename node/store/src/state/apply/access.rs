@@ -5,13 +5,18 @@
 //! partly applied write cannot affect the check: a write that spans several batches never changes users, and it
 //! attaches to a lease only keys that its author may write.
 
+use muster_api::lease::parse_lock_key;
 use muster_api::users::KeyspaceKind;
 
 use super::Applier;
 use crate::error::StateError;
 use crate::model::auth::access::RequiredPermissions;
 use crate::model::auth::roles::Grants;
-use crate::model::{AccessError, Author, Command, Envelope, Keys, LeaseId, Outcome, Rejection, Rights, Write};
+use crate::model::auth::users::UserChange;
+use crate::model::{
+    AccessError, Author, ClusterOperation, Command, Envelope, Keys, LeaseId, Operation, Outcome, Rejection, Rights,
+    Write,
+};
 use crate::rows;
 use crate::rows::LeaseKeys;
 
@@ -35,7 +40,18 @@ impl Applier<'_> {
             Err(error) => return Ok(Some(error)),
         };
         let needs = match command {
+            Command::Kv(Operation::FreeLock { key, .. })
+                if users.is_operator(name) && parse_lock_key(key).is_some() =>
+            {
+                return Ok(None);
+            }
             Command::Kv(operation) => RequiredPermissions::for_operation(operation),
+            Command::Cluster(ClusterOperation::ChangeUsers(changes))
+                if let [UserChange::SetOwnPassword(user, _)] = &changes[..]
+                    && user == name =>
+            {
+                return Ok(None);
+            }
             Command::Cluster(_) => None,
         };
         let Some(needs) = needs else { return Ok(Some(AccessError::NotRoot)) };

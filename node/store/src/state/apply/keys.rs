@@ -48,6 +48,13 @@ impl Applier<'_> {
                 }
                 Outcome::Deleted { revision: self.finish_revision(), existed: current.is_some() }
             }
+            Operation::FreeLock { key, token } => match self.read_key_row(key)? {
+                Some(previous) if previous.1.create == *token => {
+                    self.delete_key(key, previous)?;
+                    Outcome::Deleted { revision: self.finish_revision(), existed: true }
+                }
+                Some(_) | None => Outcome::Rejected(Rejection::NoKey),
+            },
             Operation::DeletePrefix(prefix) => {
                 let deleted = self.delete_keys(&Keys::Prefix(prefix.clone()))?;
                 Outcome::PrefixDeleted { revision: self.finish_revision(), deleted }

@@ -42,7 +42,8 @@ use crate::engine::{Snapshot, TableAccess};
 use crate::error::StateError;
 use crate::model::backup::{Item, KeyRecord};
 use crate::model::{
-    Compare, Keys, LeaseId, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnOutcome, TxnResult, Versioned,
+    ClusterVersion, Compare, Keys, LeaseId, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnOutcome,
+    TxnResult, Versioned,
 };
 use crate::rows;
 use crate::rows::{APPLIED, AppliedState, History, KEPT_VERSION, KEY, LEASE, Lease, LeaseKeys, RowHeader};
@@ -297,7 +298,9 @@ impl Reader {
         let settings = configuration.into_iter().map(|(name, value)| Item::Setting(name, value));
         let leases = read::read_leases(&self.generation, &self.snapshot)
             .map(|lease| lease.map(|(id, Lease { ttl_ms, is_key_ttl, .. })| Item::Lease { id, ttl_ms, is_key_ttl }));
-        for item in settings.chain((users.changes > 0).then_some(Item::Users(users))).map(Ok).chain(leases) {
+        let version = users.has_operator().then_some(Item::Version(ClusterVersion::V9));
+        let users = (users.changes > 0).then_some(Item::Users(users));
+        for item in version.into_iter().chain(settings).chain(users).map(Ok).chain(leases) {
             if visit(item?).is_break() {
                 return Ok(());
             }

@@ -1,11 +1,11 @@
 //! The permissions for leases, and the cache of allowed renewals.
 
-use muster_api::users::{Access, KeyspaceKind, ROOT};
+use muster_api::users::{Access, KeyspaceKind, OPERATOR, ROOT};
 
 use super::*;
 use crate::model::auth::roles::Permission;
-use crate::model::auth::users::{Secrets, UserChange};
-use crate::model::{Author, LeaseId, Lifetime};
+use crate::model::auth::users::{Secrets, UserChange, UserError, Users};
+use crate::model::{AccessError, Author, LeaseId, Lifetime, Rejection};
 
 /// The cache of [`StorageOptions::small`] has no room for renewals.
 fn open_with_default_cache(dir: &TempDir) -> State {
@@ -38,6 +38,69 @@ pub(super) fn add_ann_with_lease(state: &State, index: u64) -> (LeaseId, Author)
     let grant = Operation::Grant { id: Some(lease), ttl_ms: 1_000, owner: Owner::Unknown };
     state.apply(&[entry(index, 0, vec![plain(ClusterOperation::ChangeUsers(changes)), plain(grant)])]).unwrap();
     (lease, Author::Certificate("ann".into()))
+}
+
+fn by(name: &str, write: Write) -> Write {
+    Write { envelope: Envelope::Authored((&Author::Certificate(name.into())).into()), ..write }
+}
+
+#[test]
+fn a_defined_role_named_operator_promotes_nobody() {
+    let ann = || "ann".to_owned();
+    let define = [UserChange::AddRole(OPERATOR.into())];
+    let users = Users::default().apply_changes(&[UserChange::AddUser(ann(), Secrets::new(None))]).unwrap();
+    let grant = |users: Users| users.clone().apply_changes(&[users.change_to_grant(ann(), OPERATOR.into())]).unwrap();
+    assert_eq!(users.clone().apply_changes(&[UserChange::GrantRole(ann(), OPERATOR.into())]), Err(UserError::NoRole));
+
+    let ordinary = grant(users.apply_changes(&define).unwrap());
+    assert!(!ordinary.is_operator("ann") && !ordinary.has_operator());
+    let deleted = ordinary.apply_changes(&[UserChange::DeleteRole(OPERATOR.into())]).unwrap();
+    assert!(!deleted.is_operator("ann"));
+
+    let built_in = grant(deleted);
+    assert!(built_in.is_operator("ann"));
+    assert_eq!(built_in.apply_changes(&define), Err(UserError::BuiltInRole));
+}
+
+#[test]
+fn replicas_let_a_user_set_only_their_own_password() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_with_default_cache(&dir);
+    add_ann_with_lease(&state, 1);
+    let own = |name: &str| UserChange::SetOwnPassword(name.into(), Secrets::new(None));
+    let denied = || Outcome::Rejected(Rejection::Denied(AccessError::NotRoot));
+    let cases = [
+        (vec![own("bob")], denied()),
+        (vec![own("ann"), UserChange::GrantRole("ann".into(), ROOT.into())], denied()),
+        (vec![UserChange::SetPassword("ann".into(), Secrets::new(None))], denied()),
+        (vec![own("ann")], Outcome::Configured),
+    ];
+    for (index, (changes, expected)) in (2..).zip(cases) {
+        assert_eq!(apply(&state, index, 0, by("ann", plain(ClusterOperation::ChangeUsers(changes)))), expected);
+    }
+}
+
+#[test]
+fn replicas_let_an_operator_delete_only_the_key_of_a_lock_with_its_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_with_default_cache(&dir);
+    let (lease, _) = add_ann_with_lease(&state, 1);
+    apply(&state, 2, 0, plain(ClusterOperation::ChangeUsers(vec![UserChange::GrantOperator("bob".into())])));
+    let keys = ["_locks/job/1", "data/job/1", "_locks/job/notes"];
+    let outcomes = state.apply(&[entry(3, 0, keys.map(|key| attach(key, lease)).into())]).unwrap();
+    let Outcome::Put { revision: token, .. } = outcomes[0][0] else { panic!("{outcomes:?}") };
+    let denied = || Outcome::Rejected(Rejection::Denied(AccessError::Keys));
+    let cases = [
+        ("ann", keys[0], token, denied()),
+        ("bob", keys[1], token + 1, denied()),
+        ("bob", keys[2], token + 2, denied()),
+        ("bob", keys[0], token + 1, Outcome::Rejected(Rejection::NoKey)),
+        ("bob", keys[0], token, Outcome::Deleted { revision: token + 3, existed: true }),
+    ];
+    for (index, (user, key, token, expected)) in (4..).zip(cases) {
+        let free = by(user, plain(Operation::FreeLock { key: key.into(), token }));
+        assert_eq!(apply(&state, index, 0, free), expected, "{user} {key} {token}");
+    }
 }
 
 #[test]

@@ -261,6 +261,12 @@ impl Model {
             Operation::Delete(key, _) => {
                 Outcome::Deleted { existed: self.delete(|other, _| other == key) > 0, revision: self.finish() }
             }
+            Operation::FreeLock { key, token } => {
+                match self.delete(|other, found| other == key && found.create_revision == *token) {
+                    0 => return Err(Rejection::NoKey),
+                    _ => Outcome::Deleted { existed: true, revision: self.finish() },
+                }
+            }
             Operation::DeletePrefix(prefix) => Outcome::PrefixDeleted {
                 deleted: self.delete(|key, _| key.starts_with(prefix)),
                 revision: self.finish(),

@@ -28,6 +28,7 @@ const MISSING_VARIANTS: &[&str] = &[
     "Author::Certificate",
     "Author::Unproven",
     "Encoded::ForgetDeleted",
+    "Encoded::FreeLock",
     "Encoded::KeepVersions",
     "Encoded::PurgeVersions",
     "Envelope::WithMessage",
@@ -36,6 +37,8 @@ const MISSING_VARIANTS: &[&str] = &[
     "Owner::Unknown",
     "Step::Fill",
     "Step::Switch",
+    "UserChange::GrantOperator",
+    "UserChange::SetOwnPassword",
 ];
 /// Likewise, the kinds of rows of `/kv` that no fixture has yet.
 const MISSING_ROWS: &[&str] = &["h", "mkept", "n", "v"];
