@@ -175,6 +175,12 @@ async fn go_with_a_profile() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux, curl, Python, the ports 8210 to 8219 and `testing/e2e/programs/install discovery`"]
+async fn teams() {
+    run_on_secured_cluster("guide/teams", "821").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux, Node.js and the ports 8200 to 8205"]
 async fn javascript_with_a_profile() {
     run_on_secured_cluster("guide/javascript", "820").await;
