@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use muster_client::api::cluster::Status as NodeStatus;
 use muster_client::api::health::ClusterHealth;
 use muster_client::{Client, Error, Registry, Source};
 use muster_doctor::OldProfiles;
@@ -181,22 +180,24 @@ async fn check_cluster(client: &Client, secrets: &Secrets) -> Result<Option<Stri
     let behind: Vec<&str> = members.iter().filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
     let leaders = statuses.iter().filter(|status| status.leader == Some(status.id));
     let mut archives = leaders.filter_map(|leader| leader.archive.as_ref()).filter(|it| !it.location.is_empty());
-    Ok(if !behind.is_empty() {
+    let mut obstacles = Vec::new();
+    if !behind.is_empty() {
         let names = behind.join(", ");
-        Some(format!("these nodes are unreachable, have no leader, or lack the current secret file: {names}"))
+        let what = format!("these nodes are unreachable, have no leader, or lack the current secret file: {names}");
+        obstacles.push(what);
     } else if let Some(archive) = archives.find(|archive| archive.secrets != secrets.secret_names()) {
-        Some(format!("the archive {} does not accept the current secrets yet; run `muster doctor`", archive.location))
-    } else {
-        describe_old_profiles(secrets, &statuses)
-    })
+        let location = &archive.location;
+        obstacles.push(format!("the archive {location} does not accept the current secrets yet; run `muster doctor`"));
+    }
+    if secrets.awaits_new_profiles() {
+        let up_to_date = statuses.iter().filter(|status| has_file(status.id));
+        obstacles.extend(describe_old_profiles(OldProfiles::from_statuses(up_to_date)));
+    }
+    Ok((!obstacles.is_empty()).then(|| obstacles.join("\n")))
 }
 
 /// Says whom the next step would cut off, or returns `None` if no node knows of anybody and all nodes can tell.
-fn describe_old_profiles(secrets: &Secrets, statuses: &[NodeStatus]) -> Option<String> {
-    if !secrets.awaits_new_profiles() {
-        return None;
-    }
-    let OldProfiles { connected, last_seen, unsure_nodes } = OldProfiles::from_statuses(statuses);
+fn describe_old_profiles(OldProfiles { connected, last_seen, unsure_nodes }: OldProfiles<'_>) -> Option<String> {
     let groups = [
         ("users who have an open connection with an old profile", Vec::from_iter(connected)),
         ("users whose latest connection had an old profile", Vec::from_iter(last_seen)),
@@ -208,7 +209,7 @@ fn describe_old_profiles(secrets: &Secrets, statuses: &[NodeStatus]) -> Option<S
     );
     (!lines.is_empty()).then(|| {
         format!(
-            "all nodes have the new secret, but step 2 cuts off the profiles from before step 1{lines}\nReplace each old \
+            "step 2 cuts off the profiles from before step 1{lines}\nReplace each old \
              profile with `muster user profile`, and let its client reconnect."
         )
     })
