@@ -47,6 +47,7 @@ pub(super) struct Checks {
 
     /// Remove the keys after this many failures of a check in a row. One pass brings them back
     #[arg(long, value_name = "N", default_value = "3", requires = "any_check")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..).try_map(NonZeroU32::try_from))]
     check_failures: NonZeroU32,
 
     /// Remove the keys while this file exists
@@ -81,6 +82,8 @@ impl Monitor {
             is_drained_at_start = file_exists(path).map_err(|error| Failure::new(Status::Usage, unusable(error)))?;
             if is_drained_at_start {
                 log::warn!("the drain file {} exists, so the keys are not registered yet", path.display());
+            } else if path.parent().is_some_and(|parent| !parent.as_os_str().is_empty() && !parent.is_dir()) {
+                log::warn!("the directory of the drain file {} does not exist; check the path", path.display());
             }
         }
         Ok(Self { checks, is_drained_at_start })

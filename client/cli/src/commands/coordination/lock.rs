@@ -104,6 +104,10 @@ impl Lock {
         let request = client.lock(&self.name).value(holder).ttl(self.ttl.0).limit(self.limit).wait(wait);
         let locked = request.unless(signals.recv()).await;
         let locked = locked.map_err(|error| match error.code() {
+            Some(ErrorCode::LockHeld) if self.limit > 1 => {
+                let why = "it has all the holders that its clients' limits allow, or others wait ahead";
+                Failure::with_status(self.lock_held_status, format!("the lock {} is taken: {why}", self.name))
+            }
             Some(ErrorCode::LockHeld) => {
                 Failure::with_status(self.lock_held_status, format!("another client holds the lock {}", self.name))
             }

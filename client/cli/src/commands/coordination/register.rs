@@ -30,7 +30,8 @@ use crate::failure::{Failure, Status};
   muster register --check http://10.0.0.7/up --drain-file /run/web.drain web/1 10.0.0.7 -- ./server
 
 SIGTERM, SIGINT and SIGQUIT remove the keys first, and are then passed on to the command.
-If several processes register the same key, the last one to start holds it.")]
+If several processes register the same key, the last one to start holds it. One that removes its
+keys for a check or the drain file leaves them to the other.")]
 pub(crate) struct Register {
     /// One or more keys, each followed by its value
     #[arg(required = true, value_name = "KEY VALUE", allow_negative_numbers = true)]

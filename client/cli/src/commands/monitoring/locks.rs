@@ -9,7 +9,7 @@ use crate::output::{self, Cell, Format};
 
 /// List held locks and elections, including those of etcd clients
 ///
-/// Each holder has a row. The value of the holder's key may say who it is. `muster lease revoke LEASE` takes a lock from its holder.
+/// Each holder has a row. `muster get KEY` may say who it is. `muster lease revoke LEASE` takes a lock from its holder.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
   muster status locks")]
