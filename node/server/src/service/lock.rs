@@ -9,9 +9,9 @@
 //! Each client puts a key attached to its lease, and the oldest key holds the lock. As a result, clients acquire the
 //! lock in FIFO order, fencing tokens increase, and a release wakes only one client.
 //!
-//! With [a limit](super::lock_limit) of N, the oldest N keys hold the lock. A waiter cannot acquire the lock
-//! before one of the N keys just ahead of it has left, so its watch of the prefix ignores all other events. A release thus
-//! makes at most N clients read the queue again.
+//! With [a limit](super::lock_limit) of N, the oldest N keys hold the lock. A waiter watches the N keys just ahead of it,
+//! because it cannot acquire the lock before one of them has left. So a release wakes at most N clients. One watch of the
+//! whole prefix would need less memory, but each poll of each client would wake all waiters.
 //!
 //! # Calls that give up
 //!
@@ -29,17 +29,18 @@
 //! lock.
 
 use std::num::NonZeroU64;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use muster_api::Key;
 use muster_api::lease::{lock_prefix, parse_lease_in_key};
 use muster_api::txn::Relation;
 use muster_store::model::quota::Owner;
 use muster_store::model::{
-    Author, Compare, Condition, Field, Freshness, KeyEvent, Keys, LeaseId, Lifetime, Operation, Origin, PageQuery, Put,
+    Author, Compare, Condition, Field, Freshness, Keys, LeaseId, Lifetime, Operation, Origin, PageQuery, Put,
     ReadError, Rejection, Step, Txn, WriteError,
 };
 use tokio::sync::oneshot;
@@ -332,16 +333,11 @@ impl<'a> LockWaiter<'a> {
                 // Another call with the same lease has queued the key. Take ownership of it, if it still waits.
                 written = self.take_key_ownership(self.build_rewrite_key_txn(&queue[first_blocker..=position])).await?;
             } else {
-                // The oldest contender always holds the lock, so this one has a predecessor.
-                let (first, last) = (&queue[first_blocker], &queue[position - 1]);
-                let keys = match first_blocker + 1 == position {
-                    true => Keys::One(Bytes::copy_from_slice(&last.key)),
-                    false => Keys::Prefix(self.request.name.prefix.clone()),
-                };
-                let tokens = first.token..=last.token;
-                // Otherwise every waiter would keep the whole queue in memory.
+                // Copy the keys, so that no waiter keeps the whole queue in memory.
+                let blockers =
+                    Vec::from_iter(queue[first_blocker..position].iter().map(|it| Bytes::copy_from_slice(&it.key)));
                 drop(queue);
-                if !self.wait_for_queue_change(keys, tokens, revision, until).await? {
+                if !self.wait_for_queue_change(blockers, revision, until).await? {
                     return Ok(None);
                 }
             }
@@ -411,34 +407,33 @@ impl<'a> LockWaiter<'a> {
         Ok(run_conditional_txn(self.keyspace, txn, &self.request.author, self.request.timeout).await?.is_some())
     }
 
-    /// Waits until this call's key changes, or a contender with one of these tokens leaves. `keys` must include the keys
-    /// of those contenders. Returns false if `until` passes first.
+    /// Waits until this call's key changes, or one of `blockers` is deleted. Returns false if `until` passes first.
     async fn wait_for_queue_change(
         &self,
-        keys: Keys,
-        tokens: RangeInclusive<u64>,
+        blockers: Vec<Bytes>,
         revision: u64,
         until: Instant,
     ) -> Result<bool, ReadError> {
+        let mut deletes = FuturesUnordered::new();
+        for key in blockers {
+            deletes.push(self.wait_for_delete(key, revision));
+        }
         tokio::select! {
-            left = self.wait_for_delete(keys, tokens, revision) => {
+            Some(deleted) = deletes.next() => {
                 log::debug!("waking the lock request of lease {}", self.lease);
-                left.map(|()| true)
+                deleted.map(|()| true)
             }
             own = self.keyspace.wait_for_key_change(self.key.clone(), revision, until, self.request.timeout) => own,
         }
     }
 
-    /// Waits until a key with one of these create revisions is deleted after `revision`, or a compaction has made that
-    /// unknown. Puts are ignored, because each poll of a waiting client rewrites its key.
-    async fn wait_for_delete(&self, keys: Keys, tokens: RangeInclusive<u64>, revision: u64) -> Result<(), ReadError> {
-        let is_awaited = |event: &Arc<KeyEvent>| {
-            event.current.is_none() && event.previous.as_ref().is_none_or(|old| tokens.contains(&old.create_revision))
-        };
+    /// Waits until `key` is deleted after `revision`, or a compaction has made that unknown. Puts are ignored, because
+    /// each poll of a waiting client rewrites its key.
+    async fn wait_for_delete(&self, key: Bytes, revision: u64) -> Result<(), ReadError> {
         let deleted = async {
-            let timeout = self.request.timeout;
+            let (keys, timeout) = (Keys::One(key), self.request.timeout);
             let mut watcher = self.keyspace.watch(keys, Some(revision + 1), Freshness::default(), timeout).await?;
-            while !watcher.next_events().await?.iter().any(is_awaited) {}
+            while watcher.next_events().await?.iter().all(|event| event.current.is_some()) {}
             Ok(())
         };
         match deleted.await {

@@ -34,7 +34,8 @@ impl LockLimit {
         (1..=MAX_LOCK_LIMIT).contains(&limit).then_some(Self(limit))
     }
 
-    pub(super) fn get(self) -> u32 {
+    /// Returns the limit as a number.
+    pub fn get(self) -> u32 {
         self.0
     }
 

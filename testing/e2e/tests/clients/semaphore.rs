@@ -37,9 +37,9 @@ async fn a_release_wakes_no_more_waiters_than_the_limit() {
         holders.push(client.lock("pool").limit(3).ttl(LONG).await.unwrap());
     }
     let until_waiting = async |waiters: usize| {
-        // A waiter watches its own key, and the lock's prefix.
+        // A waiter watches its own key, and the three ahead of it.
         let watches = async || node.metric::<usize>(&cluster.http, "muster_watches").await;
-        eventually("the waiters' watches", SOON, async || (watches().await? == 2 * waiters).then_some(())).await;
+        eventually("the waiters' watches", SOON, async || (watches().await? == 4 * waiters).then_some(())).await;
     };
     let mut waiters = Vec::new();
     for count in 1..=WAITERS {

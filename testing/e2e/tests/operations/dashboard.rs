@@ -205,11 +205,20 @@ async fn a_lock_names_its_holder() {
     let node = &cluster.nodes[0];
     cluster.http.post(node.url("/locks/backup"), &json!({"ttl": "1h", "text": "<i>worker-7</i>"})).ok().await;
     cluster.http.post(node.url("/locks/nightly"), &json!({"ttl": "1h"})).ok().await;
+    for text in ["first", "second"] {
+        cluster.http.post(node.url("/locks/pool"), &json!({"ttl": "1h", "limit": 3, "text": text})).ok().await;
+    }
+    cluster.http.put(node.url("/kv/session?ttl=1h"), "").ok().await;
     let mut browser = Browser::start();
     browser.open(&node.url("/#/leases"));
+    browser.shows("tr", "pool\tsecond\t2 of 3");
+    browser.shows("tr", "_locks/nightly/");
+    assert_eq!(browser.evaluate("document.body.innerText.includes('session')"), false);
     browser.shows("tr", "backup\t<i>worker-7</i>");
     browser.shows("tr", "nightly\tunnamed");
     browser.fits("locks", ".holder");
+    browser.click("Show keys with a TTL");
+    browser.shows("tr", "session");
 }
 
 #[tokio::test(flavor = "multi_thread")]

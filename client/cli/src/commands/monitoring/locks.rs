@@ -9,7 +9,8 @@ use crate::output::{self, Cell, Format};
 
 /// List held locks and elections, including those of etcd clients
 ///
-/// Each holder has a row. `muster get KEY` may say who it is. `muster lease revoke LEASE` takes a lock from its holder.
+/// Each holder has a row. `muster get KEY` may say who it is. `muster lock NAME --release TOKEN` takes a lock from its
+/// holder. For a lock of etcd's API, use `muster lease revoke LEASE`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
   muster status locks")]

@@ -163,6 +163,11 @@ pub(super) async fn acquire_lock(
     }
     let _permit = begin_long_wait(app, request)?;
     let caller = caller(request);
+    // A waiter watches as many other keys as its limit. The permit for the wait covers only the first.
+    let watched = Keys::Prefix(lock.prefix.clone());
+    let watches: Result<Vec<_>, _> =
+        (1..limit.get()).map(|_| app.load_limits.admit_watch(caller.address, &watched)).collect();
+    let _watches = watches.map_err(|message| ApiError::new(ErrorCode::Overloaded, message))?;
     // Shorten the wait instead of cancelling it, so that a client that logs in again keeps its position in the queue.
     let login_time_left = app.gate.login_time_left(&caller).filter(|left| *left < wait);
     let wanted = LockRequest {

@@ -8,6 +8,8 @@ import { mayRead } from "../lib/identity.js";
 import { keyLink, link, reloadView } from "../lib/navigation.js";
 
 const PAGE_SIZE = 50;
+/** Each holder costs a request, and a page of locks with limits can have thousands. */
+const MAX_READ_HOLDERS = 200;
 
 /**
  * The two tables are paged separately: `cursors.lock` and `cursors.lease` say where each starts. `cursors.all` adds the
@@ -41,11 +43,11 @@ async function loadLocks(cursors, signal) {
 
 /** Reads one holder at a time, to leave the browser's few connections free for the health poll. */
 async function fillInHolders(rows, signal) {
-  for (const { holder, holderCell } of rows) {
+  for (const [index, { holder, holderCell }] of rows.entries()) {
     if (signal.aborted) {
       return;
     }
-    setChildren(holderCell, await describeHolder(holder));
+    setChildren(holderCell, index < MAX_READ_HOLDERS ? await describeHolder(holder) : span("note", "not read"));
   }
 }
 
