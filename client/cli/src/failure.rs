@@ -121,6 +121,7 @@ impl From<Error> for Failure {
                 "\nNothing was changed. Specify a running node with --endpoint, or a registry with --registry-address."
             }
             Status::Unavailable => "\nNothing was changed. Run `muster doctor` to find the cause.",
+            _ if matches!(&error, Error::Refused { message, .. } if message == muster_listener::PROFILE_EXPIRED) => "",
             _ if error.code() == Some(ErrorCode::Unauthenticated) => {
                 "\n`muster --help` lists the flags for users and certificates."
             }

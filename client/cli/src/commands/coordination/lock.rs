@@ -80,7 +80,10 @@ impl Lock {
             let released = client.release_lock(&self.name, token).await.map_err(|error| match error.code() {
                 Some(ErrorCode::NotFound) => Failure::new(
                     Status::NotFound,
-                    format!("{error}\nThis cannot release a lock of etcd's API. Its user or root can run `muster lease revoke`."),
+                    format!(
+                        "{error}\n`muster status locks` shows the names and tokens. A lock of etcd's API needs \
+                         `muster lease revoke`."
+                    ),
                 ),
                 _ => error.into(),
             })?;

@@ -7,7 +7,7 @@ use muster_client::api::{ErrorCode, Key};
 
 use crate::all_keys;
 use crate::commands::security::user::{apply_auth_change, parse_new_name, print_confirmation};
-use crate::failure::Failure;
+use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
 /// List, add or change roles
@@ -169,7 +169,12 @@ pub(super) fn warn_about_built_in_name() {
 
 async fn allow(client: &Client, role: String, permission: Permission, format: Format) -> Result<(), Failure> {
     // `user add --write` grants both keyspaces, so replacing that permission with `read` narrows only one of them.
-    let before = client.admin().users().await?.roles.remove(&role).unwrap_or_default();
+    let before = client.admin().users().await?.roles.remove(&role);
+    if before.is_none() && role == OPERATOR {
+        let why = "the role operator is built in, and cannot be changed; give its users a second role for their keys";
+        return Err(Failure::new(Status::Failed, why));
+    }
+    let before = before.unwrap_or_default();
     let mut done = format!("the role {role} may {permission}");
     for other in before.iter().filter(|it| it.keys == permission.keys && it.keyspace != permission.keyspace) {
         if ![other.access, Access::ReadWrite].contains(&permission.access) {
@@ -210,7 +215,9 @@ async fn disallow(
 }
 
 async fn print_roles(client: &Client, format: Format) -> Result<(), Failure> {
-    let roles = client.admin().users().await?.roles;
+    let all = client.admin().users().await?;
+    let roles = all.roles;
+    let has_operator = !roles.contains_key(OPERATOR) && all.users.values().any(|user| user.roles.contains(OPERATOR));
     let mut rows = roles.iter().flat_map(|(name, permissions)| {
         let texts =
             permissions.iter().map(Permission::to_string).chain(permissions.is_empty().then(|| "nothing".to_owned()));
@@ -220,6 +227,8 @@ async fn print_roles(client: &Client, format: Format) -> Result<(), Failure> {
         Format::Json => output::print_json(&roles)?,
         Format::Plain => rows.try_for_each(output::print_tab_separated)?,
         Format::Table => {
+            let built_in = [OPERATOR, "see everything but values, and free a lock (built in)"].map(str::to_owned);
+            let rows = rows.chain(has_operator.then_some(built_in));
             output::print_table(["ROLE", "MAY"], &rows.map(|row| row.map(Into::into)).collect::<Vec<_>>(), true)?
         }
     }

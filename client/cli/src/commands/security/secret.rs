@@ -1,7 +1,7 @@
 //! `muster secret`, and the profiles that a secret signs.
 
 use std::fs::{DirBuilder, File};
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -141,9 +141,15 @@ async fn find_obstacle(
     let client =
         connect.client_builder(connect.timeout())?.credentials(connect.credentials_without_login()?).build()?;
     let deadline = Instant::now() + wait;
+    let mut shows_wait = io::stderr().is_terminal();
     loop {
         match check_cluster(&client, secrets).await? {
-            Some(_) if Instant::now() < deadline => tokio::time::sleep(RELOAD_DELAY / 2).await,
+            Some(_) if Instant::now() < deadline => {
+                if std::mem::take(&mut shows_wait) {
+                    output::print_to_stderr("waiting for the servers and the clients to load their new files");
+                }
+                tokio::time::sleep(RELOAD_DELAY / 2).await;
+            }
             obstacle => return Ok(obstacle),
         }
     }
@@ -198,6 +204,10 @@ async fn check_cluster(client: &Client, secrets: &Secrets) -> Result<Option<Stri
 
 /// Says whom the next step would cut off, or returns `None` if no node knows of anybody and all nodes can tell.
 fn describe_old_profiles(OldProfiles { connected, last_seen, unsure_nodes }: OldProfiles<'_>) -> Option<String> {
+    let advice = match unsure_nodes.is_empty() {
+        true => "Replace each old profile with `muster user profile`, and let its client reconnect.",
+        false => "Make sure yourself that all profiles are replaced, and then use --force.",
+    };
     let groups = [
         ("users who have an open connection with an old profile", Vec::from_iter(connected)),
         ("users whose latest connection had an old profile", Vec::from_iter(last_seen)),
@@ -207,12 +217,7 @@ fn describe_old_profiles(OldProfiles { connected, last_seen, unsure_nodes }: Old
     let lines = String::from_iter(
         lines.map(|(what, names)| format!("\n  {what}: {}", output::escape_bytes(names.join(", ").as_bytes()))),
     );
-    (!lines.is_empty()).then(|| {
-        format!(
-            "step 2 cuts off the profiles from before step 1{lines}\nReplace each old \
-             profile with `muster user profile`, and let its client reconnect."
-        )
-    })
+    (!lines.is_empty()).then(|| format!("step 2 cuts off the profiles from before step 1{lines}\n{advice}"))
 }
 
 /// Writes a profile: the certificate files with which a client authenticates as `user`.

@@ -212,7 +212,7 @@ impl NewUser {
         if !permissions.is_empty() && (existing.roles.contains_key(&name) || name == OPERATOR && is_held) {
             let advice = format!(
                 "the permissions would go into a new role with the user's name, but the role {name} already exists. Add \
-                 the user without --read, --write and --lock and use `muster user grant`, or choose another name"
+                 the user without --read, --write and --lock and use `muster user grant`, or delete that role first"
             );
             return Err(Failure::new(Status::Failed, advice));
         }

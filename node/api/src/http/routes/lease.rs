@@ -20,6 +20,7 @@ use super::kv::{self, WriteOptions};
 use super::{cluster, txn};
 use crate::AppState;
 use crate::audit::Action;
+use crate::gate::Denial;
 use crate::http::error::ApiError;
 #[cfg(test)]
 use crate::http::openapi::{params, responses::*};
@@ -281,8 +282,17 @@ async fn authorize_lock(
 ) -> Result<LockName, ApiError> {
     let lock = LockName::new(name);
     let keys = || Keys::Prefix(lock.prefix.clone());
-    authorize(app, request, || app.gate.check_key_access(&caller(request), access, KeyspaceKind::Kv, keys)).await?;
-    Ok(lock)
+    let check = || app.gate.check_key_access(&caller(request), access, KeyspaceKind::Kv, keys);
+    let allowed = authorize(app, request, check).await;
+    match allowed {
+        Ok(()) => Ok(lock),
+        Err(Denial::Forbidden(why)) => {
+            let message =
+                format!("{why}, which the lock {name:?} needs; root grants it with `muster role allow --lock`");
+            Err(ApiError::new(ErrorCode::Forbidden, message))
+        }
+        Err(denial) => Err(denial.into()),
+    }
 }
 
 /// Builds the response that describes a lock's holder. A new holder can pass the `Muster-Revision` header as
