@@ -68,7 +68,9 @@ impl Written<'_> {
             [b'-', ..] => format!("-- {}", output::shell_quote(prefix)),
             _ => output::shell_quote(prefix),
         };
-        format!("To keep future changes, root can run `muster cluster keep-versions {prefix} {SUGGESTED_VERSIONS}`.")
+        format!(
+            "To keep changes, and so old values, root can run `muster cluster keep-versions {prefix} {SUGGESTED_VERSIONS}`."
+        )
     }
 }
 
