@@ -117,7 +117,7 @@ fn little_garbage_and_a_busy_key_cause_no_work_but_a_request_does() {
 #[test]
 fn runs_are_merged_once_scans_have_paid_for_it() {
     let dir = tempfile::tempdir().unwrap();
-    let state = open(&dir);
+    let state = open_started(&dir);
     for keys in [["a", "z"], ["b", "y"], ["c", "x"]] {
         for key in keys {
             write(&state, put(key, "."));
