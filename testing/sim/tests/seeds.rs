@@ -43,9 +43,10 @@ fn acknowledged_writes_are_never_lost() {
 
 #[test]
 fn the_seeds_draw_every_combination_of_sizes_and_features() {
-    let drawn = BTreeSet::from_iter((0..5_000).map(|seed| format!("{:?}", Configuration::draw(seed))));
+    let drawn = BTreeSet::from_iter((0..50_000).map(|seed| format!("{:?}", Configuration::draw(seed))));
     // The three smallest sizes also come with one or two read replicas.
-    assert_eq!(drawn.len(), 5 * 2_usize.pow(4) + 3 * 2 * 2_usize.pow(4));
+    // Three features are independent. A run has either a held version, or kept versions, or neither.
+    assert_eq!(drawn.len(), (5 + 3 * 2) * 2_usize.pow(3) * 3);
 }
 
 #[test]

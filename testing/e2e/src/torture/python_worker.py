@@ -140,6 +140,10 @@ class Worker:
             watch = await self.call(self.client.watch_prefix, prefix, start_revision=start, previous=True)
             while True:
                 if event := await self.call(watch.poll, 0.2):
+                    # A compaction has hidden the previous value, which the checkers need.
+                    if event.previous is None and (event.entry is None or event.entry.version > 1):
+                        yield {"Compacted": event.revision + 1}
+                        return
                     change = {"revision": event.revision, "key": event.key, "value": text(event.value)}
                     yield {"Event": change | {"previous": found(event.previous)}}
                 yield {"Completed": watch.revision}

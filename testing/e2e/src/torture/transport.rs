@@ -51,7 +51,14 @@ impl HttpTransport {
                 let lines = String::from_utf8(text.drain(..end + 2).collect()).expect("events are UTF-8");
                 let field = |name| lines.lines().find_map(|line| line.strip_prefix(name));
                 match (field("event: "), field("data: ").unwrap_or_default()) {
-                    (Some("put" | "delete"), data) => emit(change(&serde_json::from_str(data).expect("an event"))),
+                    (Some("put" | "delete"), data) => {
+                        let event: Event = serde_json::from_str(data).expect("an event");
+                        if event.revision() == from && lacks_previous(&event) {
+                            emit(Message::Compacted(from + 1));
+                            return Some(());
+                        }
+                        emit(change(&event));
+                    }
                     (Some("compacted"), data) => {
                         emit(Message::Compacted(serde_json::from_str::<ErrorBody>(data).ok()?.error.oldest_revision?))
                     }
@@ -64,6 +71,11 @@ impl HttpTransport {
         }
         Some(())
     }
+}
+
+/// Returns whether a compaction has hidden the previous value. The checkers need it, so the watch ends as if compacted.
+fn lacks_previous(event: &Event) -> bool {
+    event.previous.is_none() && (event.value().is_none() || event.item.version > 1)
 }
 
 fn change(event: &Event) -> Message {
@@ -167,6 +179,8 @@ impl Transport for HttpTransport {
         };
         loop {
             match tokio::time::timeout(Duration::from_millis(200), events.try_next()).await {
+                // The library may have resumed at any revision.
+                Ok(Ok(Some(event))) if lacks_previous(&event) => return emit(Message::Compacted(event.revision() + 1)),
                 Ok(Ok(Some(event))) => emit(change(&event)),
                 Ok(Err(Error::Compacted { oldest })) => return emit(Message::Compacted(oldest)),
                 Ok(_) => return,

@@ -311,6 +311,9 @@ async fn an_open_node_refuses_host_names_that_a_web_page_can_use() {
     cluster.nodes[0].moved(cluster.ip.into());
     cluster.start_all().await;
     let node = &cluster.nodes[0];
+    // A new node accepts writes before it has finished joining.
+    let is_ready = async || cluster.http.get(node.url("/readyz")).send().await.ok().filter(|it| it.status == 200);
+    eventually("the node is ready", SOON, is_ready).await;
     for (path, host, more, status) in [
         ("/kv", "evil.example:8050", "", 403),
         ("/backup", "db.shop", "", 403),

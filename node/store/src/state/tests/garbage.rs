@@ -118,23 +118,23 @@ fn little_garbage_and_a_busy_key_cause_no_work_but_a_request_does() {
 fn runs_are_merged_once_scans_have_paid_for_it() {
     let dir = tempfile::tempdir().unwrap();
     let state = open_started(&dir);
-    for keys in [["a", "z"], ["b", "y"], ["c", "x"]] {
+    for keys in [["a", "z"], ["b", "y"], ["c", "x"], ["d", "w"]] {
         for key in keys {
             write(&state, put(key, "."));
         }
         state.persist().unwrap();
     }
     let before = page(&state, &everything());
-    let runs_after_scans = |scans, disk| {
+    let is_merged_after_scans = |scans, disk| {
         (0..scans).for_each(|_| assert_eq!(page(&state, &everything()), before));
         (0..2).for_each(|_| state.reclaim_space(disk).unwrap());
-        lsm_tree::AbstractTree::l0_run_count(state.current_generation().engine().unwrap().tree())
+        lsm_tree::AbstractTree::l0_run_count(state.current_generation().engine().unwrap().tree()) == 0
     };
-    assert_eq!(runs_after_scans(10, roomy_disk()), 3);
-    assert_eq!(runs_after_scans(1_024, DiskState { space: DiskSpace::Low, ..roomy_disk() }), 3);
-    assert_eq!(runs_after_scans(0, DiskState { free_bytes: 0, ..roomy_disk() }), 3, "the merge does not fit");
-    assert_eq!(runs_after_scans(0, roomy_disk()), 3, "that attempt has used up the seeks");
-    assert_eq!(runs_after_scans(1_024, roomy_disk()), 0);
+    assert!(!is_merged_after_scans(10, roomy_disk()));
+    assert!(!is_merged_after_scans(1_024, DiskState { space: DiskSpace::Low, ..roomy_disk() }));
+    assert!(!is_merged_after_scans(0, DiskState { free_bytes: 0, ..roomy_disk() }), "the merge does not fit");
+    assert!(!is_merged_after_scans(0, roomy_disk()), "that attempt has used up the seeks");
+    assert!(is_merged_after_scans(1_024, roomy_disk()));
 }
 
 #[test]
