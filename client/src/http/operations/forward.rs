@@ -76,6 +76,8 @@ impl Client {
                 response => break response?,
             }
         };
+        // A proxy may make no other calls, and must still learn of new nodes before the known ones are gone.
+        self.refresh_members_when_due(&response.endpoint.as_str().into());
         let rest = stream::try_unfold(response.body_stream, async |rest| {
             let Some(mut response) = rest else { return Ok(None) };
             let chunk = response.chunk().await.map_err(io::Error::other)?;

@@ -258,7 +258,9 @@ async fn commands_work_with_a_node_of_the_previous_release() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_dashboard_tries_the_next_node() {
     let mut cluster = Cluster::start(3).await;
-    let args = ["-e", &cluster.endpoint(0), "dashboard"].map(str::to_owned);
+    // The proxy discovers nodes in the background, which may take longer than the first kill.
+    let endpoints = [0, 1, 2].map(|node| cluster.endpoint(node)).join(",");
+    let args = ["-e", &endpoints, "dashboard"].map(str::to_owned);
     let mut proxy = Process::new("dashboard", binaries::program("muster"), args);
     proxy.spawn();
     let printed = async || proxy.run_log().split_whitespace().find(|word| word.contains("?token=")).map(str::to_owned);
