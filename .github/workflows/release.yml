@@ -27,13 +27,42 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - if: runner.os == 'Linux'
+        run: |
+          testing/e2e/programs/install zig
+          echo "$PWD/target/programs/zig/bin" >>"$GITHUB_PATH"
       - run: deploy/package
       - name: Check that the programs have the version of the tag
         run: ls target/archives/muster-"${GITHUB_REF_NAME#v}"-*.tar.gz
       - uses: actions/upload-artifact@v7
         with:
-          name: ${{ matrix.runner }}
+          name: release-${{ matrix.runner }}
           path: target/archives
+
+  # The images have no C library, so they need other programs than the archives.
+  static:
+    strategy:
+      matrix:
+        include:
+          - { runner: ubuntu-24.04, architecture: amd64 }
+          - { runner: ubuntu-24.04-arm, architecture: arm64 }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: |
+          cargo build --release --locked --target host-tuple --package=muster-{cli,node,registry}
+          mkdir programs
+          cp target/*-linux-gnu/release/muster{,-node,-registry} programs
+        env:
+          RUSTFLAGS: -C target-feature=+crt-static
+      - uses: actions/upload-artifact@v7
+        with:
+          name: static-${{ matrix.architecture }}
+          path: programs
 
   wheel:
     runs-on: ubuntu-24.04
@@ -47,11 +76,11 @@ jobs:
         run: ls wheel/*-"${GITHUB_REF_NAME#v}"-*.whl
       - uses: actions/upload-artifact@v7
         with:
-          name: wheel
+          name: release-wheel
           path: wheel
 
   publish:
-    needs: [gate, archive, wheel]
+    needs: [gate, archive, static, wheel]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
@@ -63,14 +92,16 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v8
         with:
-          path: archives
-          merge-multiple: true
+          pattern: static-*
+          path: programs
       - name: Push the images and the chart
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          deploy/publish "ghcr.io/$GITHUB_REPOSITORY" archives/*-linux-*.tar.gz
+          # Artifacts lose their permissions.
+          chmod +x programs/*/*
+          deploy/publish "ghcr.io/$GITHUB_REPOSITORY" programs/*
 
   draft:
     needs: publish
@@ -84,6 +115,7 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v8
         with:
+          pattern: release-*
           path: archives
           merge-multiple: true
       - run: sha256sum --check ./*.sha256
