@@ -82,7 +82,9 @@ pub enum ArchiveError {
         None => "`muster archive status` lists what can be restored".to_owned(),
     })]
     NotCovered(String, Option<RestorePoint>),
-    #[error("the newest manifest of {0} is corrupt; `muster restore` reaches {1}, but later writes may be missing")]
+    #[error(
+        "the newest manifest of {0} is corrupt; `muster restore --allow-older-copy` reaches {1}, but later writes may be missing"
+    )]
     BrokenManifest(TimelineId, RestorePoint),
     #[error(
         "{cause}. The last point that can be restored without it is {last}: use `--timeline {timeline} --to {}`",
@@ -90,11 +92,16 @@ pub enum ArchiveError {
     )]
     BrokenLog { cause: Box<Self>, timeline: String, last: RestorePoint },
     #[error("{cause}. {}", match earlier {
-        Some(earlier) => format!("`muster restore` can replay the log from the earlier snapshot at {earlier}"),
+        Some(earlier) => format!(
+            "`muster restore --allow-older-copy` replays the log from the earlier snapshot at {earlier}, whose ring may be older"
+        ),
         None => "The timeline has no earlier snapshot, so nothing up to this point can be restored from it".to_owned(),
     })]
     BrokenSnapshot { cause: Box<Self>, earlier: Option<RestorePoint> },
-    #[error("{0}. `muster restore` falls back to an earlier copy of the ring")]
+    #[error(
+        "{0}. If a running cluster has replaced that save, try again. Otherwise, `muster restore --allow-older-copy` uses an \
+         earlier copy of the ring"
+    )]
     BrokenRingSave(Box<Self>),
     #[error("the archive's copy of the ring is overdue: {0}")]
     StaleRing(String),

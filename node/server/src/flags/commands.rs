@@ -82,6 +82,10 @@ pub struct Restore {
     #[arg(long)]
     pub allow_unauthenticated: bool,
 
+    /// For a corrupt archive: use an older manifest, snapshot or copy of the ring, although it may lack writes
+    #[arg(long)]
+    pub allow_older_copy: bool,
+
     /// Skip the ring's data if it is too large for one node. `muster import --ring FILE` adds it later
     #[arg(long)]
     pub without_ring: bool,

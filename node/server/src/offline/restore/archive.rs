@@ -38,11 +38,14 @@ pub(crate) struct ArchivePlan {
     pub(super) succession: Succession,
 }
 
-/// What to do if a manifest, a snapshot or a save of the ring is corrupt, but an earlier one is intact.
+/// The worst defect of an archive with which a replay goes on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OnCorruption {
-    Fail,
-    FallBack,
+pub(super) enum Tolerance {
+    Nothing,
+    /// The cluster lacked a part of the ring when it saved it.
+    MissingSlots,
+    /// A manifest, a snapshot or a save of the ring is corrupt, but an earlier one is intact.
+    Corruption,
 }
 
 /// The replayed state of an archive.
@@ -89,15 +92,11 @@ impl ArchivePlan {
     }
 
     /// Replays the archive up to the target. Blocks.
-    pub(super) fn replay(
-        self,
-        flags: &Flags,
-        on_corruption: OnCorruption,
-    ) -> Result<(BackupHeader, Source), ArchiveError> {
+    pub(super) fn replay(self, flags: &Flags, tolerance: Tolerance) -> Result<(BackupHeader, Source), ArchiveError> {
         if let Err(error) = self.branch.check_manifest() {
-            match on_corruption {
-                OnCorruption::Fail => return Err(error),
-                OnCorruption::FallBack => log::warn!(error:%; "{error}"),
+            match tolerance {
+                Tolerance::Nothing | Tolerance::MissingSlots => return Err(error),
+                Tolerance::Corruption => log::warn!(error:%; "{error}"),
             }
         }
         // A running node has only its log on standard error.
@@ -112,15 +111,12 @@ impl ArchivePlan {
             let save =
                 self.branch.manifest.ring_saves_before(self.target, snapshots).into_iter().nth_back(broken_saves);
             match self.runtime.block_on(Replay::start(&self.branch, snapshots, save, &options)) {
-                Err(ArchiveError::BrokenRingSave(cause)) if on_corruption == OnCorruption::FallBack => {
-                    log::warn!(
-                        error:% = cause;
-                        "{cause}; using an EARLIER COPY OF THE RING. If a running cluster has replaced that save, restore again"
-                    );
+                Err(ArchiveError::BrokenRingSave(cause)) if tolerance == Tolerance::Corruption => {
+                    log::warn!(error:% = cause; "{cause}; using an EARLIER COPY OF THE RING");
                     broken_saves += 1;
                 }
                 Err(ArchiveError::BrokenSnapshot { cause, earlier: Some(earlier) })
-                    if on_corruption == OnCorruption::FallBack =>
+                    if tolerance == Tolerance::Corruption =>
                 {
                     log::warn!(error:% = cause; "{cause}; using the earlier snapshot at {earlier}");
                     snapshots = &snapshots[..snapshots.len() - 1];
@@ -129,7 +125,7 @@ impl ArchivePlan {
             }
         };
         let ring = replay.ring_save.unwrap_or(replay.snapshot);
-        if on_corruption == OnCorruption::Fail && ring.missing_slots > 0 {
+        if tolerance == Tolerance::Nothing && ring.missing_slots > 0 {
             return Err(ArchiveError::local(
                 "its snapshot lacks a part of the ring; `muster restore` restores the rest",
             ));

@@ -44,7 +44,7 @@ use muster_store::storage::Storage;
 use uuid::Uuid;
 
 pub(crate) use self::archive::ArchivePlan;
-use self::archive::{ArchiveSource, OnCorruption};
+use self::archive::{ArchiveSource, Tolerance};
 use self::bolt::Bolt;
 use self::predecessors::{choose_predecessors, describe_predecessors};
 pub(super) use self::ring::adopt_ring_files;
@@ -205,7 +205,8 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
             if plan.catalog.expects_encryption && !plan.branch.timeline.is_encrypted {
                 return Err(failed(ArchiveError::NeedsConsent(plan.branch.name)));
             }
-            restore_into_data_dir(how, flags, file, |flags| plan.replay(flags, OnCorruption::FallBack).map_err(failed))?
+            let tolerance = if how.allow_older_copy { Tolerance::Corruption } else { Tolerance::MissingSlots };
+            restore_into_data_dir(how, flags, file, |flags| plan.replay(flags, tolerance).map_err(failed))?
         } else {
             let opened = open_restore_source(how).map_err(|source| RestoreError::File { file: file.into(), source })?;
             if !matches!(opened.1, Source::Etcd(..)) {
@@ -331,7 +332,7 @@ pub(super) fn create_temp_dir() -> io::Result<tempfile::TempDir> {
     Ok(dir)
 }
 
-/// Loads an archive for the node `node`. Unlike `muster restore`, this tolerates no corruption. Blocks.
+/// Loads an archive for the node `node`. Unlike `muster restore`, this needs the whole ring. Blocks.
 pub(crate) fn load_archive(
     location: &ArchiveLocation,
     plan: ArchivePlan,
@@ -339,7 +340,7 @@ pub(crate) fn load_archive(
     flags: &Flags,
 ) -> Result<LoadedRestore, RestoreError> {
     let (head, source) =
-        plan.replay(flags, OnCorruption::Fail).map_err(|error| RestoreError::archive(location, error))?;
+        plan.replay(flags, Tolerance::Nothing).map_err(|error| RestoreError::archive(location, error))?;
     load_source(&head, source, node, &Restore::default(), flags)
         .map_err(|source| RestoreError::Load { file: location.to_string().into(), source })
 }

@@ -256,6 +256,8 @@ async fn a_bad_object_never_causes_a_wrong_restore() {
     assert!(it.offline("archive log").await.exits(1).out.contains("later"));
     fs::write(it.objects("/manifests/").pop().unwrap(), "garbage").unwrap();
     assert!(it.offline("verify URL").await.exits(1).err.contains("later writes may be missing"));
+    it.lose_all_disks();
+    assert!(it.restore("").await.exits(1).err.contains("--allow-older-copy"));
 
     // Anyone who can write to the bucket could plant an archive without encryption.
     it.set("MUSTER_SECRET", &format!("{FILES_OF_4_3}/secret"));
@@ -278,7 +280,8 @@ async fn a_write_that_is_retried_after_a_snapshot_is_restored_once() {
     // The earlier snapshot makes up for a corrupt one.
     fs::write(it.objects("/snapshots/").pop().unwrap(), "garbage").unwrap();
     assert!(it.offline("verify URL").await.exits(1).err.contains("earlier snapshot"));
-    assert!(it.restore("").await.exits(0).out.contains(&format!("revision {revision};")));
+    assert!(it.restore("").await.exits(1).err.contains("--allow-older-copy"));
+    assert!(it.restore("--allow-older-copy").await.exits(0).out.contains(&format!("revision {revision};")));
 }
 
 #[tokio::test(flavor = "multi_thread")]

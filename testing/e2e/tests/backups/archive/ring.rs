@@ -111,7 +111,7 @@ async fn a_restore_says_when_it_falls_back_to_an_earlier_save() {
 
     // Nodes that were restored with different rings must not take their data for the same.
     let staged_checksum = async || {
-        it.restore("").await.exits(0);
+        it.restore("--allow-older-copy").await.exits(0);
         let marker = fs::read(it.cluster.nodes[0].dir().join("restoring")).unwrap();
         serde_json::from_slice::<serde_json::Value>(&marker).unwrap()["id"]["checksum"].as_u64().unwrap()
     };
@@ -120,7 +120,8 @@ async fn a_restore_says_when_it_falls_back_to_an_earlier_save() {
     assert_ne!(staged_checksum().await, with_newest_save);
     it.offline("archive status").await.exits(1);
     assert!(it.offline("verify URL").await.exits(1).err.contains("earlier copy of the ring"));
-    assert!(it.restore("--isolated").await.exits(0).err.contains("EARLIER COPY OF THE RING"));
+    assert!(it.restore("--isolated").await.exits(1).err.contains("--allow-older-copy"));
+    assert!(it.restore("--isolated --allow-older-copy").await.exits(0).err.contains("EARLIER COPY OF THE RING"));
     it.cluster.nodes[0].start().await;
     assert_eq!(it.colors().await, ["blue", "green"]);
 }

@@ -101,6 +101,10 @@ pub(crate) struct Restore {
     #[arg(long)]
     allow_unauthenticated: bool,
 
+    /// For a corrupt archive: use an older manifest, snapshot or copy of the ring, although it may lack writes
+    #[arg(long)]
+    allow_older_copy: bool,
+
     /// Skip the ring, if it is too large for one node. `muster import --ring FILE` can add it later
     #[arg(long)]
     without_ring: bool,
@@ -292,6 +296,7 @@ impl Restore {
         let mut command = offline::node_command(connect)?;
         command.arg("--data-dir").arg(self.data_dir).arg("restore").args(self.point.to_args());
         command.args(self.without_ring.then_some("--without-ring")).args(self.purpose.to_arg());
+        command.args(self.allow_older_copy.then_some("--allow-older-copy"));
         command.args(self.abandon_data.then_some("--abandon-data"));
         command.args(self.allow_unauthenticated.then_some("--allow-unauthenticated")).args(connect.timeout_arg());
         offline::exec(command.arg("--").arg(self.file))
