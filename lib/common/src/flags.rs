@@ -49,8 +49,8 @@ pub fn try_parse<T: CommandFactory + FromArgMatches>(
 /// Like [`try_parse`], for a node or a registry.
 ///
 /// # Errors
-/// Also if the arguments, the environment or the file still set a removed security flag, or if the server has no secret
-/// but an unknown variable that begins with `MUSTER_SECRET`.
+/// Also if the arguments, the environment or the file still set a removed security flag, or if an unknown variable
+/// looks like a vital setting that the server lacks.
 pub fn try_parse_for_server<T: CommandFactory + FromArgMatches>(
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<T, clap::Error> {
@@ -73,13 +73,7 @@ pub fn try_parse_for_server<T: CommandFactory + FromArgMatches>(
         );
         return Err(T::command().error(ErrorKind::UnknownArgument, why));
     }
-    let unknown = crate::variables::find_unknown_variables(&T::command());
-    if let Some(name) = unknown.iter().find(|name| name.starts_with("MUSTER_SECRET"))
-        && !matches.try_contains_id("secret").unwrap_or(false)
-    {
-        let why = format!(
-            "unknown variable {name}, so this server would run without a secret. Set MUSTER_SECRET to the path of the secret file, or unset {name}"
-        );
+    if let Some(why) = crate::variables::explain_misspelled_vital_variable(&T::command(), &matches) {
         return Err(T::command().error(ErrorKind::UnknownArgument, why));
     }
     T::from_arg_matches(&matches).map_err(|error| error.format(&mut T::command()))

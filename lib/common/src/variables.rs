@@ -1,11 +1,22 @@
 //! Finds the `MUSTER_*` variables that a server does not know. A misspelled variable would otherwise be ignored without a word.
 
-use clap::Command;
+use clap::{ArgMatches, Command};
 
 /// The variables of the command line and the libraries, without `MUSTER_`. They often share an environment with a server.
 pub const CLIENT_VARIABLES: &str = "ARCHIVE BASE_PORT CA CERT CERT_KEY CLUSTER CONNECTIONS CONSISTENCY DATA_DIR DIR DURATION \
     ENDPOINT KEYS LOCK_KEY LOCK_TOKEN MIX NODES NO_DISCOVERY OUTPUT PASSWORD PASSWORD_FILE PROFILE_DIR REGISTRY_ADDRESS REGISTRY_PORT \
     RENDER_DIR SECURE SPREAD TIMEOUT TOKEN TOKEN_FILE USER VALUE_SIZE WATCH_EXPIRED WATCH_KEY WATCH_REVISION WATCH_TYPE";
+
+/// The settings without which a server is open, alone or not backed up: how their misspelled variables begin, the flags that make
+/// such a variable harmless, and what the server would lack. The first flag is probably the intended one.
+const VITAL_SETTINGS: [(&str, &[&str], &str); 6] = [
+    ("MUSTER_SECRET", &["secret"], "a secret"),
+    ("MUSTER_TLS_CLIENT", &["tls_client_ca", "secret"], "checking the certificates of clients"),
+    ("MUSTER_TLS", &["tls_cert", "secret"], "TLS"),
+    ("MUSTER_REGISTRY", &["registry_address", "join"], "its cluster"),
+    ("MUSTER_JOIN", &["join", "registry_address"], "its cluster"),
+    ("MUSTER_ARCHIVE", &["archive"], "an archive"),
+];
 
 /// Logs a warning about each unknown variable. It logs only their names, because the values may be secret.
 pub fn warn_about_unknown_variables(server: &Command) {
@@ -15,8 +26,23 @@ pub fn warn_about_unknown_variables(server: &Command) {
     }
 }
 
+/// Says why the server must not start, if an unknown variable looks like a vital setting that it lacks.
+pub(crate) fn explain_misspelled_vital_variable(server: &Command, given: &ArgMatches) -> Option<String> {
+    let unknown = find_unknown_variables(server);
+    // A subcommand serves nobody, but a restore records whether its data is secured.
+    let settings = &VITAL_SETTINGS[..if given.subcommand().is_some() { 1 } else { VITAL_SETTINGS.len() }];
+    settings.iter().find_map(|(beginning, flags, lack)| {
+        let name = unknown.iter().find(|name| name.starts_with(beginning))?;
+        let intended = server.get_arguments().find(|flag| flag.get_id() == flags[0])?.get_env()?.display();
+        let is_harmless = flags.iter().any(|flag| given.try_contains_id(flag).unwrap_or(false));
+        (!is_harmless).then(|| {
+            format!("unknown variable {name}, so this server would run without {lack}. Set {intended}, or unset {name}")
+        })
+    })
+}
+
 /// Returns the names of this process's unknown variables, in order.
-pub(crate) fn find_unknown_variables(server: &Command) -> Vec<String> {
+fn find_unknown_variables(server: &Command) -> Vec<String> {
     let known = list_variables(server);
     let variables = std::env::vars_os().map(|(name, value)| [name, value].map(|it| it.to_string_lossy().into_owned()));
     let unknown = variables.filter(|[name, value]| !known.contains(name) && is_meant_for_server(name, value));

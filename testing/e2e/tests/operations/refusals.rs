@@ -471,3 +471,26 @@ async fn a_misspelled_variable_is_named_and_a_misspelled_secret_starts_nothing()
         assert_eq!(process.wait(SOON).await.code(), Some(2));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_misspelled_variable_leaves_no_node_open_alone_or_without_its_archive() {
+    for (name, intended) in [
+        ("MUSTER_TLS_CLIENT_CA_FILE", "MUSTER_TLS_CLIENT_CA"),
+        ("MUSTER_TLS_CERT_FILE", "MUSTER_TLS_CERT"),
+        ("MUSTER_REGISTRY_URL", "MUSTER_REGISTRY_ADDRESS"),
+        ("MUSTER_JOIN_ADDRESS", "MUSTER_JOIN"),
+        ("MUSTER_ARCHIVE_URL", "MUSTER_ARCHIVE"),
+    ] {
+        let dir = TestDir::new("node");
+        let args = ["--data-dir", dir.path().to_str().unwrap(), "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"];
+        let mut node = Process::new("node", binaries::program("muster-node"), args.map(str::to_owned));
+        node.set_env(name, "value");
+        node.spawn();
+        assert_eq!(node.wait(SOON).await.code(), Some(2), "{name}");
+        assert!(node.has_logged(&format!("Set {intended}, or unset {name}")), "{}", node.run_log());
+    }
+    // This node finds its cluster anyway.
+    let mut cluster = Plan::new(1).lay();
+    cluster.nodes[0].process.set_env("MUSTER_REGISTRY_IMAGE", "muster/registry");
+    cluster.start_all().await;
+}
