@@ -207,8 +207,8 @@ impl SupervisedCommand {
 
     fn record_exit(&mut self, status: ExitStatus) -> ExitStatus {
         // A script that dies of a signal, as under the OOM killer, has not chosen to leave its children running. They
-        // would go on working beside the lock's next holder.
-        self.is_stopping |= status.signal().is_some();
+        // would go on working beside the lock's next holder. A shell around it exits with 128 plus the signal.
+        self.is_stopping |= status.code().is_none_or(|code| (129..=192).contains(&code));
         if self.is_stopping {
             self.guard_descendants();
         } else {

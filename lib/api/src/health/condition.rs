@@ -25,7 +25,7 @@ pub struct Condition {
     pub what: String,
     /// What the operator should do; empty if there is no advice, or if `what` includes it.
     pub advice: String,
-    /// For a budget, the user or the address that holds the most of it; otherwise `null`. Only root is told.
+    /// For a budget, the user or the address that holds the most of it; otherwise `null`. Only root and operators are told.
     pub client: Option<String>,
 }
 

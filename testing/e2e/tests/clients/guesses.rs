@@ -115,6 +115,11 @@ async fn a_permission_is_revoked_in_both_keyspaces() {
     for keys in ["a/", "b/ --kv", "c/ --ring"] {
         root(&format!("role disallow shop --prefix {keys}")).await.exits(0);
     }
+    root("role allow shop read --prefix d/").await.exits(0);
+    let roles = root("role list -o plain").await.out;
+    assert!(roles.contains("shop\tread the prefix \"d/\" of the ring"), "{roles}");
+    // Someone who has set the keyspaces apart keeps them apart.
+    root("role allow shop readwrite --ring --prefix d/").await.exits(0);
     let narrowed = root("role allow shop read --prefix d/").await.exits(0).out;
     assert!(narrowed.contains(r#"may still read and write the prefix "d/" of the ring"#), "{narrowed}");
     root("role disallow shop --prefix d/").await.exits(0);

@@ -118,15 +118,25 @@ async fn a_script_that_is_killed_leaves_no_server_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+async fn a_script_that_is_killed_inside_another_shell_leaves_no_worker_behind() {
+    let cluster = Cluster::start(1).await;
+    let script = "sh -c 'sleep 60 >&- 2>&- & echo $!; kill -KILL $$'; exit $?";
+    let worker = muster(&["-e", &cluster.endpoint(0), "lock", "job", "--", "sh", "-c", script]).await.exits(137).out;
+    let command = std::fs::read(format!("/proc/{}/cmdline", worker.trim().parse::<u32>().unwrap()));
+    assert_eq!(command.unwrap_or_default(), b"");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_script_that_exits_leaves_its_server_running() {
     let cluster = Cluster::start(1).await;
     let dir = cluster.directory("work");
     std::fs::create_dir(&dir).unwrap();
     // The server answers only after `muster` has exited.
-    let script = r#"cd "$0"; (until [ -e ask ] || [ ! -d "$0" ]; do sleep 0.05; done; : > answer) >&- 2>&- & exit 137"#;
+    let script = r#"cd "$0"; (until [ -e ask ] || [ ! -d "$0" ]; do sleep 0.05; done; : > answer) >&- 2>&- & exit 3"#;
     muster(&["-e", &cluster.endpoint(0), "lock", "job", "--", "sh", "-c", script, dir.to_str().unwrap()])
         .await
-        .exits(137);
+        .exits(3);
     std::fs::write(dir.join("ask"), "").unwrap();
     eventually("the server's response", SOON, async || dir.join("answer").exists().then_some(())).await;
 }

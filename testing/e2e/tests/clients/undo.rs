@@ -147,6 +147,10 @@ async fn an_import_reads_a_listing_and_refuses_to_guess() {
     assert_eq!(client.get("p/binary").await.unwrap().unwrap().value, [0, 255][..]);
     assert!(client.get("p/leased").await.unwrap().is_none());
 
+    let partial = br#"{"kvs":[{"key":"cGFydA==","value":"eA==","create_revision":2,"mod_revision":2}],"more":true}"#;
+    assert!(import(&[], partial).await.exits(1).err.contains("without --limit"));
+    assert!(client.get("part").await.unwrap().is_none());
+
     let bare = br#"{"key":"mode","value":"prod"}"#;
     assert!(import(&[], bare).await.exits(1).err.contains("--base64"));
     assert!(client.get("mode").await.unwrap().is_none());

@@ -93,6 +93,8 @@ impl Env {
                 return Err(Failure::new(Status::Failed, problem));
             }
             log::warn!("{problem}");
+            // An inherited value would pass for that of the key.
+            command.env_remove(name);
         }
         let error = command.args(&self.command[1..]).exec();
         Err(Failure::new(Status::SpawnFailed, format!("failed to start {}: {error}", self.command[0].display())))

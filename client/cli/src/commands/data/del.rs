@@ -23,7 +23,7 @@ const PREFIX_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delete a key, or all keys with a prefix
 ///
 /// Exits with 3 if the key does not exist. A prefix is deleted atomically: readers see all of its keys or none.
-/// `muster revert` brings them back.
+/// `muster revert` brings them back, except for keys with a TTL.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster del greeting

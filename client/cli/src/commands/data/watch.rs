@@ -24,7 +24,8 @@ type Events = BoxStream<'static, Result<Event, Error>>;
 
 /// Print changes of a key or prefix, or run a command for each
 ///
-/// Each change arrives once and in order, also if nodes fail meanwhile. Without a key, all keys are watched.
+/// Each change arrives once and in order, also if nodes fail meanwhile. If a restored cluster replaces this one, the
+/// command says so, and watches the new cluster from then on. Without a key, all keys are watched.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster watch config/mode

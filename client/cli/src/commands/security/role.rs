@@ -41,6 +41,8 @@ enum RoleCommand {
     #[command(visible_alias = "delete")]
     Del { name: String },
     /// Grant a permission to a role, replacing any existing permission for the same keys
+    ///
+    /// If the role may read and write these keys in both keyspaces, as after `user add --write`, this narrows both.
     Allow {
         /// The name of the role
         name: String,
@@ -168,7 +170,6 @@ pub(super) fn warn_about_built_in_name() {
 }
 
 async fn allow(client: &Client, role: String, permission: Permission, format: Format) -> Result<(), Failure> {
-    // `user add --write` grants both keyspaces, so replacing that permission with `read` narrows only one of them.
     let before = client.admin().users().await?.roles.remove(&role);
     if before.is_none() && role == OPERATOR {
         let why = "the role operator is built in, and cannot be changed; give its users a second role for their keys";
@@ -176,8 +177,17 @@ async fn allow(client: &Client, role: String, permission: Permission, format: Fo
     }
     let before = before.unwrap_or_default();
     let mut done = format!("the role {role} may {permission}");
-    for other in before.iter().filter(|it| it.keys == permission.keys && it.keyspace != permission.keyspace) {
-        if ![other.access, Access::ReadWrite].contains(&permission.access) {
+    let find =
+        |is_own| before.iter().find(|it| it.keys == permission.keys && (it.keyspace == permission.keyspace) == is_own);
+    if let Some(other) = find(false).filter(|other| ![other.access, Access::ReadWrite].contains(&permission.access)) {
+        // `user add --write` grants both keyspaces, and its user may never have heard of the ring.
+        let were_both_writable =
+            [Some(other), find(true)].iter().all(|it| it.is_some_and(|it| it.access == Access::ReadWrite));
+        if were_both_writable && other.keyspace == KeyspaceKind::Ring {
+            let narrowed = Permission { keyspace: other.keyspace, ..permission.clone() };
+            done += &format!(", and {narrowed}");
+            client.admin().change_users(&Change::Allow { role: role.clone(), permission: narrowed }).await?;
+        } else {
             done += &format!("\nit may still {other}");
         }
     }

@@ -76,6 +76,11 @@ pub(super) async fn import_file(
     let clock = ClusterClock::fetch(client).await?;
     let ValidatedImport { summary, largest, rest } = source.validate(clock, MAX_KEPT_BYTES).map_err(refused)?;
     let Summary { keyspace, keys, skipped, flagged, is_partial } = summary;
+    if is_partial {
+        return Err(refused(io::Error::other(
+            "the listing is partial; to get all keys, run `etcdctl get` without --limit",
+        )));
+    }
 
     // Write the largest value first, so that a size limit stops the import early.
     let mut progress = Progress::for_keys("importing", Some(keys));
@@ -99,9 +104,6 @@ pub(super) async fn import_file(
     written.map_err(|failure| failure.with_context(INCOMPLETE))?;
 
     let imported = (keys as usize).saturating_sub(expired);
-    if is_partial {
-        output::print_to_stderr("warning: the listing is partial; to get all keys, run `etcdctl get` without --limit");
-    }
     if flagged > 0 {
         let flagged = output::format_count(flagged, "key", "keys");
         output::print_to_stderr(&format!("dropped the flags of {flagged}, because Muster has no flags"));

@@ -138,7 +138,7 @@ impl Apply {
             // Don't take a closed pipe for success, because nothing has been written yet.
             .map_err(|error| Failure::new(Status::Failed, format!("failed to write to standard output: {error}")))?;
         if changes.is_empty() {
-            return Ok(());
+            return source.check_all_applied();
         }
         overwritten.iter().flatten().for_each(|change| output::print_to_stderr(&authors::describe(change, self.check)));
         if self.check {
@@ -146,12 +146,15 @@ impl Apply {
         }
         let message = default_message.unwrap_or_else(|| given_message.to_owned());
         let mut plan = Plan { source, stored, changes, read_time, message };
-        let Commit::Written { revision, was_locked } = self.commit(client, &mut plan).await? else { return Ok(()) };
+        let Commit::Written { revision, was_locked } = self.commit(client, &mut plan).await? else {
+            return plan.source.check_all_applied();
+        };
         let printed = self.print_undo(connect, client, &plan.stored, revision, format);
         if was_locked {
             self.verify(client, &mut plan.source, revision).await?;
         }
-        Ok(printed?)
+        printed?;
+        plan.source.check_all_applied()
     }
 
     /// Returns the message from Git, unless the user has given one or no rule would keep it. The apply does not depend on it.

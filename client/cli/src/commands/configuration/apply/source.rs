@@ -50,6 +50,8 @@ pub(super) struct Source {
     empty: BTreeSet<PathBuf>,
     /// The files whose keys belong to running programs.
     leased: BTreeSet<Vec<u8>>,
+    /// How many of those files differ from their keys.
+    unapplied: usize,
 }
 
 impl Source {
@@ -110,12 +112,19 @@ impl Source {
             let Some(content) = self.files.remove(name) else { continue };
             self.leased.insert(name.clone());
             if content != entry.value {
+                self.unapplied += 1;
                 output::print_to_stderr(&format!(
                     "left out the file of {:?}, because that key has a lease or a TTL; delete the key to apply the file",
                     entry.key
                 ));
             }
         }
+    }
+
+    /// Fails if a file was left out although its key differs. That key will also vanish with its lease.
+    pub(super) fn check_all_applied(&self) -> Result<(), Failure> {
+        let message = format!("left out {}", output::format_count(self.unapplied, "changed file", "changed files"));
+        if self.unapplied == 0 { Ok(()) } else { Err(Failure::new(Status::ConditionNotMet, message)) }
     }
 
     /// Returns the keys that `--prune` deletes.

@@ -36,7 +36,8 @@ use crate::{all_keys, batch, confirm};
 /// since the preview, whose lease has ended, or that belongs to a lock. If it skips any keys, it lists them and exits
 /// with 4. With --change, it reverts all keys of that revision or none.
 ///
-/// Beyond the history, --key and --change use kept versions, and refuse if the old state of a key is unknown.
+/// Beyond the history, --key and --change use kept versions, and refuse if the old state of a key is unknown. There,
+/// --change covers only the keys that have kept versions.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("keys").required(true))]
 #[command(after_help = "Examples:
