@@ -36,8 +36,13 @@ const LONG: &str = "3650d";
 /// The revision that the fixture skips to, and at which its history would begin without the compaction.
 const START: u64 = 2_000_000_000;
 /// The reads whose responses a restore does not change, apart from the store's revision and the ring's contexts.
-const RESTORED_READS: [&str; 6] = [
+const RESTORED_READS: [&str; 11] = [
     "/kv?limit=1000",
+    "/versions/rules",
+    "/history/flags/color",
+    "/history/flags/deleted",
+    "/history/flags/forgotten",
+    "/history/flags/purged",
     "/users",
     "/d?prefix=ring/",
     "/d/ring/plain?siblings=all",
@@ -205,11 +210,15 @@ async fn write_fixture(to: &Path) {
     // The archive gets the ring from this snapshot. The later commands are in its log.
     muster(&["-e", &cluster.endpoint(0), "archive", "snapshot"]).await.exits(0);
     post(&cluster, "/cluster/revision", json!({"revision": START})).await;
-    raise_version(&cluster).await;
+    // A node may have no reason to propose `RaiseVersion`, but a follower can always forward it.
+    let version: u8 = cluster.nodes[0].metric(&cluster.http, "muster_cluster_version").await.unwrap();
+    forward_command(&cluster, &[14, version]).await;
     write_keys(&cluster).await;
     write_transactions(&cluster).await;
     write_leases(&cluster).await;
     write_users(&mut cluster).await;
+    write_as_operator(&cluster).await;
+    write_kept_versions(&cluster).await;
     for (_, write) in retried_writes(&cluster) {
         write.ok().await;
     }
@@ -266,19 +275,17 @@ async fn write_ring(cluster: &Cluster) {
     cluster.http.put(url("expiring"), "").query("ttl", LONG).ok().await;
 }
 
-/// Forwards `RaiseVersion` to the node, as a follower would. A release that has only one cluster version can log and
-/// apply that command, but has no reason to propose it. `docs/internals/wire.md` describes these frames.
-async fn raise_version(cluster: &Cluster) {
+/// Forwards an encoded command to the node, as a follower would. `docs/internals/wire.md` describes these frames.
+async fn forward_command(cluster: &Cluster, command: &[u8]) {
     let node = &cluster.nodes[0];
-    let version: u8 = node.metric(&cluster.http, "muster_cluster_version").await.unwrap();
     let cluster_id = cluster.status(0).await.cluster_id.unwrap();
     let stamp = TimestampFile::new(cluster.directory("stamp"));
     let options = Options::new(Config::lan("muster"), Uuid::new_v4(), ([127, 0, 0, 1], 1).into(), stamp);
     let (follower, _) = runtime::Cluster::start_without_port(options).await.unwrap();
     let mut stream = follower.open_stream(node.peer(), 17).await.unwrap();
     let hello = [&b"\x1e\x81\xaacluster_id\xc4\x10"[..], cluster_id.as_bytes()].concat();
-    // `Call::Write` with one bare `RaiseVersion`, for one client.
-    let write = vec![2, 1, 14, version, 0, 1, 0];
+    // `Call::Write` with one bare command, for one client.
+    let write = [&[2, 1], command, &[0, 1, 0]].concat();
     let mut response = Vec::new();
     for body in [hello, write] {
         stream.write_all(&[&(body.len() as u32).to_le_bytes()[..], &[0; 8], &body].concat()).await.unwrap();
@@ -286,8 +293,8 @@ async fn raise_version(cluster: &Cluster) {
         response = vec![0; 8 + stream.read_u32_le().await.unwrap() as usize];
         stream.read_exact(&mut response).await.unwrap();
     }
-    // `Response::Write` with `Ok` and the outcome `Configured`.
-    assert_eq!(response[8..12], [2, 0, 1, 3]);
+    // `Response::Write` with `Ok` and one outcome.
+    assert_eq!(response[8..11], [2, 0, 1]);
 }
 
 async fn write_keys(cluster: &Cluster) {
@@ -376,4 +383,34 @@ async fn write_users(cluster: &mut Cluster) {
     }
     logged_in("ann").put(cluster.nodes[0].url("/kv/ann/1"), "by ann").ok().await;
     logged_in("ann").post(cluster.nodes[0].url("/leases"), &json!({"ttl": LONG})).ok().await;
+}
+
+/// Adds the operator `olga`, who changes her password, and frees a lock.
+async fn write_as_operator(cluster: &Cluster) {
+    let url = |path: &str| cluster.nodes[0].url(path);
+    post(cluster, "/users", json!({"add_user": {"user": "olga", "password": "secret"}})).await;
+    post(cluster, "/users", json!({"grant_role": {"user": "olga", "role": "operator"}})).await;
+    let passwords = json!({"current_password": "secret", "password": "secret"});
+    logged_in("olga").post(url("/password"), &passwords).ok().await;
+    let lock: Value = post(cluster, "/locks/stuck", json!({"ttl": LONG})).await.json();
+    logged_in("olga").delete(url("/locks/stuck")).query("token", &lock["token"]).ok().await;
+}
+
+async fn write_kept_versions(cluster: &Cluster) {
+    let url = |key: &str| cluster.nodes[0].url(&format!("/kv/flags/{key}"));
+    cluster.http.put(url("color"), "before the rule").ok().await;
+    let rule = json!({"prefix": "flags/", "versions": 3}).to_string();
+    cluster.http.put(cluster.nodes[0].url("/versions/rules"), rule).ok().await;
+    for value in ["red", &"g".repeat(2_100), "blue"] {
+        cluster.http.put(url("color"), value.to_owned()).query("message", "für den Test").ok().await;
+    }
+    for key in ["deleted", "forgotten", "purged", "purged"] {
+        cluster.http.put(url(key), "on").ok().await;
+    }
+    post(cluster, "/versions/purge", json!({"key": "flags/purged"})).await;
+    cluster.http.delete(url("deleted")).query("message", "unused").ok().await;
+    // A leader would propose `ForgetDeleted` only after a month.
+    let revision = cluster.http.delete(url("forgotten")).ok().await.revision();
+    let forget = postcard::to_vec(&(21_u8, vec![("flags/forgotten", revision)])).unwrap();
+    forward_command(cluster, &forget).await;
 }
