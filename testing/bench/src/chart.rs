@@ -1,4 +1,4 @@
-//! Draws line charts as SVG.
+//! Draws line charts as SVG. The horizontal axis, which counts members, is logarithmic.
 
 use std::fmt::Write as _;
 
@@ -34,8 +34,6 @@ pub(crate) struct Chart {
     pub(crate) title: String,
     /// The labels of the horizontal axis and the vertical one.
     pub(crate) axes: [&'static str; 2],
-    /// Whether the horizontal axis is logarithmic.
-    pub(crate) logarithmic: bool,
     pub(crate) lines: Vec<Line>,
 }
 
@@ -48,8 +46,8 @@ impl Chart {
         let step = nice(high / 5.0);
         let ticks: Vec<f64> = (0..=(high / step).ceil() as u32).map(|count| f64::from(count) * step).collect();
         let top = ticks[ticks.len() - 1];
-        let x = |value| LEFT + share(value, least, most, self.logarithmic) * (WIDTH - LEFT - RIGHT);
-        let y = |value| HEIGHT - BOTTOM - share(value, 0.0, top, false) * (HEIGHT - TOP - BOTTOM);
+        let x = |value: f64| LEFT + share(value.log2(), least.log2(), most.log2()) * (WIDTH - LEFT - RIGHT);
+        let y = |value| HEIGHT - BOTTOM - share(value, 0.0, top) * (HEIGHT - TOP - BOTTOM);
         let mut svg = format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" width=\"{WIDTH}\" \
              height=\"{HEIGHT}\" font-family=\"sans-serif\" font-size=\"12\">\n<rect width=\"100%\" height=\"100%\" \
@@ -68,12 +66,7 @@ impl Chart {
                 tick(value, step)
             );
         }
-        let mut marks: Vec<f64> = if self.logarithmic {
-            points().map(|(x, _)| *x).collect()
-        } else {
-            let step = nice(most / 10.0).max(1.0);
-            (0..=(most / step) as u32).map(|count| f64::from(count) * step).filter(|mark| *mark >= least).collect()
-        };
+        let mut marks: Vec<f64> = points().map(|(x, _)| *x).collect();
         marks.sort_by(f64::total_cmp);
         marks.dedup();
         // From the right, so that the largest cluster has a label.
@@ -116,8 +109,7 @@ impl Chart {
                 "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\"{dash}/>",
                 path.join(" ")
             );
-            // Over time, the points are too close to each other for dots.
-            for point in path.iter().filter(|_| self.logarithmic) {
+            for point in &path {
                 let (cx, cy) = point.split_once(',').unwrap_or_default();
                 let _ = writeln!(svg, "<circle cx=\"{cx}\" cy=\"{cy}\" r=\"3\" fill=\"{colour}\"/>");
             }
@@ -142,8 +134,7 @@ impl Chart {
 }
 
 /// Where a value is on an axis between these two, from 0 to 1.
-fn share(value: f64, least: f64, most: f64, logarithmic: bool) -> f64 {
-    let [value, least, most] = [value, least, most].map(|at| if logarithmic { at.max(1e-9).log2() } else { at });
+fn share(value: f64, least: f64, most: f64) -> f64 {
     (value - least) / (most - least).max(1e-9)
 }
 

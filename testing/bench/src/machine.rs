@@ -75,14 +75,16 @@ pub(crate) fn processor_time_of_ended_children() -> Duration {
     Duration::from_micros((usage.user_time() + usage.system_time()).num_microseconds().cast_unsigned())
 }
 
-/// The resident memory of a process, in MiB.
-pub(crate) fn resident_mib(pid: u32) -> f64 {
-    status_mib(pid, "VmRSS:")
-}
-
 /// The highest resident memory of a process so far, in MiB.
 pub(crate) fn peak_mib(pid: u32) -> f64 {
-    status_mib(pid, "VmHWM:")
+    status_bytes(pid, "VmHWM:").expect("the process runs") as f64 / MIB
+}
+
+/// The bytes that a process has written to files, in whole folios. For large files, use [`disk_bytes`].
+pub(crate) fn written_bytes(pid: u32) -> f64 {
+    let counters = read_proc(&format!("{pid}/io"));
+    let bytes = counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
+    bytes.expect("the kernel counts the bytes")
 }
 
 /// The bytes that all programs have written to the disk with the data. `None` if the kernel does not count them.
@@ -118,10 +120,6 @@ pub(crate) fn files_in(directory: &Path) -> Vec<(PathBuf, u64)> {
         }
     }
     files
-}
-
-fn status_mib(pid: u32, field: &str) -> f64 {
-    status_bytes(pid, field).expect("the process runs") as f64 / MIB
 }
 
 fn read_proc(file: &str) -> String {

@@ -1,7 +1,7 @@
 //! The benchmarks of Muster. `README.md` says how to run them and how to add one.
 //!
 //! ```text
-//! catalog ──> breadth, versus, aging, history, ring, gossip, storage ──> Section (report, chart) ──> terminal and files
+//! catalog ──> breadth, versus, aging, background, gossip ──> Section (report, chart) ──> terminal and files
 //!                └── requests ── muster-load ──> servers, started by muster-e2e
 //! ```
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a benchmark panics if it cannot continue")]
@@ -13,18 +13,13 @@ mod breadth;
 mod catalog;
 mod chart;
 mod gossip;
-mod history;
 mod machine;
 mod options;
 mod page;
 mod report;
 mod requests;
-mod ring;
 mod statistics;
-#[cfg(feature = "storage")]
-mod storage;
 mod versus;
-mod workload;
 
 use std::error::Error;
 use std::os::unix::process::CommandExt;
@@ -40,7 +35,7 @@ use muster_e2e::gossip::agent;
 use options::Options;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The allocator of `muster-node`, for the benchmarks that run parts of the node in this process.
+/// The load generator shares the cores with the servers, so its allocations must be cheap.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -51,7 +46,7 @@ enum Command {
     List,
     /// Run benchmarks, and write their results to target/bench/README.md
     Run {
-        /// Benchmarks, such as `ring/join`, or groups, such as `ring`
+        /// Benchmarks, such as `versus/keys`, or groups, such as `versus`
         #[arg(required = true)]
         names: Vec<String>,
         #[command(flatten)]
@@ -67,9 +62,6 @@ enum Command {
     /// A child process of `versus/fleet`
     #[command(hide = true)]
     Fleet(versus::fleet::client::Flags),
-    /// The child process of `gossip/process`
-    #[command(hide = true)]
-    Member { seed: String },
 }
 
 fn main() -> ExitCode {
@@ -99,7 +91,6 @@ fn execute(command: Command) -> Result<(), Box<dyn Error>> {
                 .build()?
                 .block_on(versus::fleet::client::run(flags));
         }
-        Command::Member { seed } => gossip::scale::process::run_member(seed),
     }
     Ok(())
 }

@@ -45,10 +45,6 @@ pub(crate) struct Options {
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
 
-    /// Measure only the first system in later rounds. This saves time where each round fills a new store
-    #[arg(long, help_heading = "versus")]
-    pub(crate) others_once: bool,
-
     /// The program etcd [default: the one that `testing/e2e/programs/install etcd` installs]
     #[arg(long, env = "ETCD", value_name = "FILE", help_heading = "versus")]
     pub(crate) etcd: Option<PathBuf>,

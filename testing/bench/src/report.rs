@@ -2,10 +2,7 @@
 
 use std::fmt::Write as _;
 use std::path::Path;
-use std::time::Duration;
 use std::{fs, io};
-
-use muster_load::Tally;
 
 use crate::chart::Chart;
 use crate::statistics::quantile;
@@ -43,17 +40,6 @@ impl Section {
             let _ = writeln!(self.text, "| {} |", row.join(" | "));
         }
         self.text.push('\n');
-    }
-
-    /// A table with a row for each phase of a load.
-    pub(crate) fn latencies(&mut self, phases: &[(&str, Tally)]) {
-        let row = |(name, tally): &(&str, Tally)| {
-            let [p50, p99, slowest] = [0.5, 0.99, 1.0].map(|share| millis(tally.latency_quantile_ms(share)));
-            let errors: Vec<_> = tally.errors.iter().map(|(kind, times)| format!("{times} ({kind})")).collect();
-            let failed = if errors.is_empty() { "0".to_owned() } else { errors.join(", ") };
-            vec![name.to_string(), count(tally.successes_per_second() as u64), p50, p99, slowest, failed]
-        };
-        self.table(&["", "requests/s", "p50", "p99", "slowest", "failed"], &Vec::from_iter(phases.iter().map(row)));
     }
 
     pub(crate) fn chart(&mut self, chart: Chart) {
@@ -107,11 +93,6 @@ pub(crate) fn millis(value: f64) -> String {
         1e3..f64::INFINITY => format!("{:.1} s", value / 1e3),
         _ => "-".to_owned(),
     }
-}
-
-/// The time of an event that may not have come.
-pub(crate) fn after(time: Option<Duration>) -> String {
-    time.map_or("**at no time in this run**".to_owned(), |time| format!("after {:.1} s", time.as_secs_f64()))
 }
 
 /// With two decimals.

@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
-use muster_e2e::etcd::{prefix, range, write_all};
+use muster_e2e::etcd::{prefix, put, range, write_all};
 use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Method};
 use tokio::time::sleep;
 
-use super::{compact, delete_prefix, grant, put_keys};
 use crate::options::Options;
 use crate::report::{Section, count};
+use crate::requests::random_value;
 use crate::versus::{Figure, Sample, Stopwatch, Store, Unit, compare_new_stores};
 
 /// The most keys that exist at the same time.
 const BATCH: u64 = 500;
+const VALUE_SIZE: usize = 100;
 const REPETITIONS: u64 = 40;
 const REQUESTS: [(&str, Request); 3] =
     [("list", Request::List), ("lock as a mutex", Request::Mutex), ("lock through the service", Request::Lock)];
@@ -50,7 +51,8 @@ async fn measure_store(store: &Store, options: &Options, keys: u64, pause: Durat
     let title = format!("{} s after a compaction", pause.as_secs());
     if options.selects(&title) {
         let mut used = UsedPrefix::create(store, "compacted", keys).await;
-        compact(&used.client).await;
+        let request = CompactionRequest { revision: put(&used.client, "other", "", 0).await, physical: false };
+        let _: Done = used.client.call_unary(Method::Compact, &request).await.expect("the compaction succeeds");
         sleep(pause).await;
         figures.extend(used.compare_with_fresh_prefix(&title, false).await);
     }
@@ -86,9 +88,12 @@ impl<'a> UsedPrefix<'a> {
     async fn put_and_delete_batch(&mut self) {
         let first = self.batches * BATCH;
         let keys = (first..first + BATCH).map(|number| format!("{}/{number:08}", self.name));
-        put_keys(&self.client, keys.clone(), 0).await;
+        let put = |key: String| PutRequest { key: key.into(), value: random_value(VALUE_SIZE), ..Default::default() };
+        write_all(&self.client, keys.clone().map(|key| put(key).into())).await;
         if self.batches.is_multiple_of(2) {
-            delete_prefix(&self.client, &format!("{}/", self.name), false).await.expect("a delete");
+            let RangeRequest { key, range_end, .. } = prefix(&format!("{}/", self.name));
+            let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
+            let _: DeleteRangeResponse = self.client.call_unary(Method::DeleteRange, &delete).await.expect("a delete");
         } else {
             let deletes = keys.map(|key| DeleteRangeRequest { key: key.into(), ..Default::default() }.into());
             write_all(&self.client, deletes).await;
@@ -102,7 +107,8 @@ impl<'a> UsedPrefix<'a> {
             if keeps_churning {
                 self.put_and_delete_batch().await;
             }
-            let lease = grant(&self.client, 3_600).await;
+            let grant = LeaseGrantRequest { ttl: 3_600, id: 0 };
+            let lease = self.client.call_unary::<LeaseResponse>(Method::LeaseGrant, &grant).await.expect("a lease").id;
             let fresh_name = format!("fresh/{}/{repetition}", self.name);
             for ((_, request), [used, fresh]) in REQUESTS.into_iter().zip(&mut samples) {
                 used.push(self.time(request, self.name, lease).await);

@@ -1,4 +1,4 @@
-//! Fills a store with values of 1 KiB, reads them, and overwrites them.
+//! Fills a store with values of 1 KiB, and reads them.
 //!
 //! This size is the hardest case for an LSM tree: merges are expensive, but a value log makes listings slower.
 
@@ -10,7 +10,6 @@ use muster_etcd_wire::Method;
 use muster_etcd_wire::messages::{RangeRequest, TxnResponse};
 use muster_load::Load;
 
-use super::compact;
 use crate::machine;
 use crate::options::Options;
 use crate::report::{Section, count};
@@ -21,38 +20,20 @@ const WRITERS: usize = 16;
 const BATCH: usize = 20;
 const PAGE: u64 = 500;
 const PAGES: usize = 100;
-/// The history is compacted this often during the overwrites, so that old values become garbage.
-const COMPACTIONS: u64 = 10;
 
-pub(crate) async fn measure_large(options: &Options) -> Section {
-    measure(options, "A store grows to millions of keys", options.keys(3_000_000), 0, options.rounds(3)).await
-}
-
-pub(crate) async fn measure_overwrites(options: &Options) -> Section {
+pub(crate) async fn measure(options: &Options) -> Section {
     let keys = options.keys(3_000_000);
-    measure(options, "Overwrites in a store with millions of keys", keys, keys * 3 / 2, options.rounds(1)).await
-}
-
-pub(crate) async fn measure_small(options: &Options) -> Section {
-    let keys = options.keys(100_000);
-    measure(options, "A store that stays small", keys, keys * 3, options.rounds(3)).await
-}
-
-async fn measure(options: &Options, title: &str, keys: u64, overwrites: u64, rounds: u64) -> Section {
+    let rounds = options.rounds(3);
     let value_size = options.value_size(1_024);
     let measure = async |store: &Store| {
         let mut run = Run { store, keys, value_size, figures: Vec::new() };
         run.fill().await;
-        run.read("after the fill", options.duration(1)).await;
-        if overwrites > 0 {
-            run.overwrite(overwrites).await;
-            run.read("after the overwrites", options.duration(1)).await;
-        }
+        run.read(options.duration(1)).await;
         run.add("peak resident memory", Unit::Mebibytes, Sample::of(store.peak_mib()));
         run.figures
     };
     let results = compare_new_stores(options, 1, rounds, measure).await;
-    let mut section = Section::new(title);
+    let mut section = Section::new("A store grows to millions of keys");
     section.note(format!(
         "{WRITERS} clients write {} keys with random values of {} bytes to one node, in shuffled order and {BATCH} in \
          each transaction. Rates and processor times are per key. When the node is idle, one client reads pages that \
@@ -60,12 +41,6 @@ async fn measure(options: &Options, title: &str, keys: u64, overwrites: u64, rou
         count(keys),
         count(value_size as u64)
     ));
-    if overwrites > 0 {
-        section.note(format!(
-            "Then {} writes go to random keys, while the history is compacted {COMPACTIONS} times.",
-            count(overwrites)
-        ));
-    }
     results.report(&mut section);
     section
 }
@@ -88,27 +63,13 @@ impl Run<'_> {
             self.write((start..end).map(|number| number * SHUFFLE % self.keys)).await;
             let rate = stopwatch.read_rate(end - start);
             rates.push(rate.value);
-            self.add_writes(name, rate, end - start, disk_bytes);
+            let amplification =
+                (machine::synced_disk_bytes() - disk_bytes) / (end - start) as f64 / self.value_size as f64;
+            self.add(&format!("{name}: writes"), Unit::PerSecond, rate);
+            self.add(&format!("{name}: disk bytes for each byte"), Unit::Factor, Sample::of(amplification));
         }
         self.add("rate of the last third, relative to the first", Unit::Share, Sample::of(rates[2] / rates[0]));
         self.store.wait_until_idle().await;
-    }
-
-    async fn overwrite(&mut self, writes: u64) {
-        let client = self.store.connect().await;
-        let mut peak_mib: f64 = 0.0;
-        let disk_bytes = machine::synced_disk_bytes();
-        let stopwatch = Stopwatch::start(self.store);
-        for _ in 0..COMPACTIONS {
-            self.write((0..writes / COMPACTIONS).map(|_| rand::random_range(0..self.keys))).await;
-            peak_mib = peak_mib.max(self.store.disk_mib());
-            compact(&client).await;
-        }
-        let rate = stopwatch.read_rate(writes);
-        // The last garbage collection counts toward the disk bytes.
-        self.store.wait_until_idle().await;
-        self.add_writes("overwrites", rate, writes, disk_bytes);
-        self.add("overwrites: highest disk use", Unit::Mebibytes, Sample::of(peak_mib));
     }
 
     async fn write(&self, keys: impl Iterator<Item = u64>) {
@@ -120,8 +81,8 @@ impl Run<'_> {
         written.await;
     }
 
-    async fn read(&mut self, when: &str, duration: Duration) {
-        self.add(&format!("{when}: disk use"), Unit::Mebibytes, Sample::of(self.store.disk_mib()));
+    async fn read(&mut self, duration: Duration) {
+        self.add("after the fill: disk use", Unit::Mebibytes, Sample::of(self.store.disk_mib()));
 
         let client = self.store.connect().await;
         let page = PAGE.min(self.keys);
@@ -137,18 +98,12 @@ impl Run<'_> {
             );
             pages.push(stopwatch.read());
         }
-        self.add(&format!("{when}: a page of {page} values"), Unit::Milliseconds, Sample::mean(&pages));
+        self.add(&format!("after the fill: a page of {page} values"), Unit::Milliseconds, Sample::mean(&pages));
 
         let target = self.store.target(self.keys, self.value_size).await;
         let load = Load::start(target.workers(Operation::LinearizableRead, CLIENTS), self.keys);
         let reads = Sample::rate(measure_load(load, duration, &self.store.pids()).await);
-        self.add(&format!("{when}: reads"), Unit::PerSecond, reads);
-    }
-
-    fn add_writes(&mut self, name: &str, rate: Sample, writes: u64, disk_bytes_before: f64) {
-        let amplification = (machine::synced_disk_bytes() - disk_bytes_before) / writes as f64 / self.value_size as f64;
-        self.add(&format!("{name}: writes"), Unit::PerSecond, rate);
-        self.add(&format!("{name}: disk bytes for each byte"), Unit::Factor, Sample::of(amplification));
+        self.add("after the fill: reads", Unit::PerSecond, reads);
     }
 
     fn add(&mut self, title: &str, unit: Unit, sample: Sample) {

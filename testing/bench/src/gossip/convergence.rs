@@ -70,7 +70,6 @@ pub(crate) fn measure(options: &Options) -> Section {
         file: "papers-convergence.svg",
         title: "Until all know, at 200 ms and fan-out 3".to_owned(),
         axes: ["members", "seconds"],
-        logarithmic: true,
         lines: LOSSES
             .iter()
             .zip(lines)

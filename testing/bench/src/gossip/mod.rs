@@ -2,7 +2,7 @@
 //!
 //! Most experiments repeat published ones. They run the production core in the simulator of `muster-cluster`, in
 //! virtual time and from a seed, so their results do not depend on the machine. [`processes`] compares the simulator
-//! with real processes, and [`scale`] measures what a large cluster costs one member.
+//! with real processes.
 
 pub(crate) mod convergence;
 pub(crate) mod exhaustion;
@@ -11,7 +11,6 @@ mod group;
 pub(crate) mod joins;
 pub(crate) mod lifeguard;
 pub(crate) mod processes;
-pub(crate) mod scale;
 mod simulated;
 pub(crate) mod spread;
 pub(crate) mod swim;

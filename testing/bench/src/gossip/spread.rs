@@ -132,7 +132,6 @@ fn crashes(options: &Options, section: &mut Section, lan: Parameters, piggyback:
         file: "papers-crash.svg",
         title: "A crash is known".to_owned(),
         axes: ["members", "periods"],
-        logarithmic: true,
         lines: names
             .iter()
             .zip(lines)

@@ -77,7 +77,6 @@ fn load(options: &Options, section: &mut Section) {
         file: "papers-load.svg",
         title: "Messages a member and period".to_owned(),
         axes: ["members", "messages"],
-        logarithmic: true,
         lines: vec![Line::new("Muster", ours, false), Line::new("foca", theirs, true)],
     });
 }
@@ -166,7 +165,6 @@ fn detection(options: &Options, section: &mut Section) {
         file: "papers-detection.svg",
         title: "Detection and spread with SWIM's settings".to_owned(),
         axes: ["members", "periods"],
-        logarithmic: true,
         lines: names.iter().zip(lines).map(|(name, points)| Line::new(name, points, false)).collect(),
     });
 }

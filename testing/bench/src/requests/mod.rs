@@ -49,10 +49,6 @@ pub(crate) enum Operation {
     Create,
     /// A write with a retry session, as the client library sends it. Only `/kv` has sessions.
     SessionWrite,
-    /// A write of a key below `leased/` that expires at this time. Only `/kv` supports it.
-    LeasedWrite(Instant),
-    /// An increment of one key that all workers share. Only `/kv` supports it.
-    Increment,
     /// A read of one copy (etcd: serializable).
     LocalRead,
     /// A read that a majority confirms.
@@ -155,7 +151,6 @@ impl Worker for KeyWorker {
         let key = key_name(key * SHUFFLE % self.target.keys);
         let is_write = match self.operation {
             Operation::Write | Operation::Create | Operation::SessionWrite => true,
-            Operation::LeasedWrite(_) | Operation::Increment => true,
             Operation::LocalRead | Operation::LinearizableRead => false,
             Operation::Mixed => rand::random(),
         };
@@ -197,14 +192,6 @@ impl KeyWorker {
             (Api::Http, Operation::SessionWrite) => {
                 let id = ticket.insert(self.session.begin()).id();
                 format!("/kv/{key}?{PARAMETER}={id}&timeout=1800ms")
-            }
-            (Api::Http, Operation::LeasedWrite(end)) => {
-                let ttl = end.saturating_duration_since(Instant::now()).as_millis() + 1;
-                format!("/kv/leased/{key}?ttl={ttl}ms")
-            }
-            (Api::Http, Operation::Increment) => {
-                self.request = format!("POST /increment/counter HTTP/1.1\r\n{HEADERS}Content-Length: 0\r\n\r\n").into();
-                return None;
             }
             (Api::Http, _) => format!("/kv/{key}"),
         };

@@ -1,11 +1,10 @@
-//! What one client's flood does to a quiet client, and how many busy clients share a cluster. All use etcd's JSON API.
+//! What one client's flood does to a quiet client. Both use etcd's JSON API.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::OptionFuture;
 use muster_e2e::etcd::prefix;
 use muster_etcd_wire::json::Json;
 use muster_etcd_wire::messages::{Lease, LeaseGrantRequest, PutRequest, RangeRequest};
@@ -27,14 +26,7 @@ const TXN_PUTS: u64 = 128;
 /// Encoded requests, which the connections of a flood share.
 type Requests = Arc<[Vec<u8>]>;
 
-/// The node that is flooded.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Role {
-    Leader,
-    Follower,
-}
-
-pub(crate) async fn measure(options: &Options, role: Role) -> Section {
+pub(crate) async fn measure(options: &Options) -> Section {
     let keys = options.keys(51_200);
     let rounds = options.rounds(3);
     let duration = options.duration(9);
@@ -53,23 +45,16 @@ pub(crate) async fn measure(options: &Options, role: Role) -> Section {
         ("listings", 64, vec![listing].into()),
     ];
 
-    let (node, victim, floods, or_listings) = match role {
-        Role::Leader => (0, "the leader", &floods[..], ", or listings of all keys on 64"),
-        // A listing would not reach the leader.
-        Role::Follower => (1, "a follower", &floods[..3], ""),
-    };
-
     let mut results = Results::default();
     for (title, connections, requests) in floods.iter().filter(|(title, ..)| options.selects(title)) {
         let round = async |store: &Store| -> Vec<Figure> {
-            let addresses = store.addresses().await;
-            let leader = addresses[0];
+            let leader = store.addresses().await[0];
             let writers = Flooder::many(8, leader, &transactions);
             muster_load::send_each_key_once(writers, transactions.len() as u64, drop).await.expect("the puts succeed");
             store.wait_until_idle().await;
             let usual = run_quiet_client(leader, duration / 4).await.latency_quantile_ms(0.5);
 
-            let mut load = Load::start(Flooder::many(*connections, addresses[node], requests), requests.len() as u64);
+            let mut load = Load::start(Flooder::many(*connections, leader, requests), requests.len() as u64);
             sleep(duration / 4).await;
             load.take_tally();
             let quiet = run_quiet_client(leader, duration).await;
@@ -86,70 +71,14 @@ pub(crate) async fn measure(options: &Options, role: Role) -> Section {
         results.append(compare_new_stores(options, 3, rounds, round).await);
     }
 
-    let mut section = Section::new(&format!("One client floods {victim}"));
+    let mut section = Section::new("One client floods the leader");
     section.note(format!(
-        "Three nodes hold {} keys. One address floods {victim} through etcd's JSON API: with puts of 256 bytes on \
-         1,024 connections, transactions of 128 such puts on 256, puts of 700 kB on 32{or_listings}. \
-         A quiet client at another address uses the leader. It alternates a put and a linearizable read, with pauses of 25 ms, and keeps \
-         a lease of 5 s. Relative times are multiples of its median without a flood. Rounds: {rounds} of {duration:?}.",
+        "Three nodes hold {} keys. One address floods the leader through etcd's JSON API: with puts of 256 bytes on \
+         1,024 connections, transactions of 128 such puts on 256, puts of 700 kB on 32, or listings of all keys on 64. \
+         A quiet client at another address uses the leader. It alternates a put and a linearizable read, with pauses \
+         of 25 ms, and keeps a lease of 5 s. Relative times are multiples of its median without a flood. Rounds: \
+         {rounds} of {duration:?}.",
         count(keys)
-    ));
-    results.report(&mut section);
-    section
-}
-
-pub(crate) async fn measure_shares(options: &Options) -> Section {
-    let rounds = options.rounds(3);
-    let duration = options.duration(10);
-    let put = |key| PutRequest { key: key_name(key).into(), value: random_value(10_000), ..Default::default() };
-    let requests: Requests = (0..1_000).map(|key| encode("kv/put", &put(key))).collect();
-
-    let mut results = Results::default();
-    for (addresses, connections, has_quiet_client) in
-        [(20, 10, false), (20, 10, true), (500, 1, false), (1, 500, false)]
-    {
-        let title = format!("{addresses} × {connections}{}", if has_quiet_client { " and a quiet client" } else { "" });
-        let round = async |store: &Store| -> Vec<Figure> {
-            let start = |(node, server): (u8, _)| {
-                let from = |n: u32| Ipv4Addr::from_bits(Ipv4Addr::new(127, 100, 4 * node, 1).to_bits() + n % addresses);
-                let client = |n| JsonClient { from: from(n), server, connection: None };
-                let writers =
-                    (0..addresses * connections).map(|n| Flooder { client: client(n), requests: requests.clone() });
-                Load::start(writers.collect(), requests.len() as u64)
-            };
-            let servers = store.addresses().await;
-            let mut loads = Vec::from_iter((0..).zip(servers.clone()).map(start));
-            sleep(duration / 4).await;
-            loads.iter_mut().for_each(|load| drop(load.take_tally()));
-            let quiet = OptionFuture::from(has_quiet_client.then(|| run_quiet_client(servers[1], duration)));
-            let (quiet, ()) = tokio::join!(quiet, sleep(duration));
-            let tallies = Vec::from_iter(loads.iter_mut().map(Load::take_tally));
-
-            let rates = || tallies.iter().map(Tally::successes_per_second);
-            let mut total = Sample::of(rates().sum());
-            for (error, count) in tallies.iter().flat_map(|tally| &tally.errors) {
-                *total.errors.entry(error.clone()).or_default() += count;
-            }
-            let share = rates().fold(f64::MAX, f64::min) / rates().fold(0.0, f64::max);
-            let mut figures = vec![
-                (format!("{title}: the slowest node, relative to the fastest"), Unit::Share, Sample::of(share)),
-                (format!("{title}: all writes"), Unit::PerSecond, total),
-            ];
-            let median = |quiet| Sample::latency(&quiet, 0.5);
-            figures.extend(
-                quiet.map(|quiet| (format!("{title}: its median, at a follower"), Unit::Milliseconds, median(quiet))),
-            );
-            figures
-        };
-        if options.selects(&title) {
-            results.append(compare_new_stores(options, 3, rounds, round).await);
-        }
-    }
-
-    let mut section = Section::new("Busy clients at every node");
-    section.note(format!(
-        "Each of three nodes has the same writers of 10 KB, given as addresses × connections for each address. Rounds: \
-         {rounds} of {duration:?}."
     ));
     results.report(&mut section);
     section

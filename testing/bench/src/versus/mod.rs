@@ -3,7 +3,6 @@
 //! Each system has its own cluster, and the clusters take turns within each round.
 
 pub(crate) mod apiserver;
-pub(crate) mod control_plane;
 pub(crate) mod copies;
 pub(crate) mod distance;
 pub(crate) mod failover;
@@ -13,7 +12,6 @@ pub(crate) mod keys;
 pub(crate) mod kubernetes;
 pub(crate) mod large;
 mod results;
-pub(crate) mod resume;
 mod slow_fsync;
 pub(crate) mod small;
 mod stopwatch;
@@ -53,8 +51,7 @@ async fn compare_owned_stores(
     let systems = options.systems(&[System::Grpc, System::Etcd]);
     let mut results = Results { names: vec![String::new(); systems.len()], rows: Vec::new() };
     for round in 1..=rounds {
-        let measured = if round > 1 && options.others_once { &systems[..1] } else { systems };
-        for (column, system) in measured.iter().enumerate() {
+        for (column, system) in systems.iter().enumerate() {
             let store = Store::start(*system, System::Grpc, Topology::new(nodes), options).await;
             results.names[column].clone_from(&store.name);
             for (index, (title, unit, sample)) in measure(store).await.into_iter().enumerate() {

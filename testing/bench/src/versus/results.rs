@@ -18,6 +18,7 @@ pub(crate) enum Unit {
     /// A rate relative to another rate. More is better only for this unit and for rates.
     Share,
     Milliseconds,
+    Bytes,
     Mebibytes,
     Factor,
 }
@@ -27,6 +28,7 @@ impl Unit {
         match self {
             Self::PerSecond => format!("{}/s", count(value.round() as u64)),
             Self::Milliseconds => millis(value),
+            Self::Bytes => format!("{} B", count(value.round() as u64)),
             Self::Mebibytes => format!("{value:.0} MiB"),
             Self::Share => two(value),
             Self::Factor => one(value),
@@ -88,13 +90,13 @@ impl Row {
         let values = |rounds: &[Sample]| Vec::from_iter(rounds.iter().map(|sample| sample.value));
         let ratio = |(own, baseline): (&Sample, &Sample)| match self.unit {
             Unit::PerSecond | Unit::Share => own.value / baseline.value,
-            Unit::Milliseconds | Unit::Mebibytes | Unit::Factor => baseline.value / own.value,
+            Unit::Milliseconds | Unit::Bytes | Unit::Mebibytes | Unit::Factor => baseline.value / own.value,
         };
         let (baseline, others) = self.samples.split_last().expect("a comparison has a store");
         let mut cells = vec![self.title.clone()];
         for rounds in others {
             cells.push(spread(&values(rounds), |value| self.unit.show(value)));
-            let ratios: Vec<f64> = rounds.iter().zip(baseline.iter().cycle()).map(ratio).collect();
+            let ratios: Vec<f64> = rounds.iter().zip(baseline).map(ratio).collect();
             let text = spread(&ratios, two);
             cells.push(if median(&ratios) < 1.0 { format!("**{text}**") } else { text });
         }
@@ -145,10 +147,6 @@ impl Results {
         head.extend(self.names.iter().flat_map(|name| [name.as_str(), "ratio"]));
         head.pop();
         section.table(&head, &Vec::from_iter(self.rows.iter().map(Row::cells)));
-
-        if self.rows.iter().any(|row| row.samples.iter().any(|rounds| rounds.len() < row.samples[0].len())) {
-            section.note("Only the first store ran all rounds. The other figures are from a single round.");
-        }
 
         let details = Vec::from_iter(self.rows.iter().filter_map(Row::detail_cells));
         let times = Vec::from_iter(self.rows.iter().filter_map(Row::processor_cells));

@@ -52,6 +52,16 @@ pub(crate) async fn measure(options: &Options) -> Section {
         Sample::of(used.div_duration_f64(began.elapsed()) * 1e3 / NODES as f64)
     };
     comparison.measure("processor time of an idle node, per second", Unit::Milliseconds, rounds, idle).await;
+    let title = "bytes that an idle node writes, per second";
+    if options.selects(title) {
+        // The disk's counter cannot tell the stores apart. An idle node tests its disk only every 10 s.
+        let window = options.duration(30);
+        let written = |store: &Store| store.pids().into_iter().map(machine::written_bytes).sum::<f64>() / NODES as f64;
+        let before = Vec::from_iter(comparison.stores.iter().map(written));
+        sleep(window).await;
+        let rate = |(store, before): (&Store, f64)| Sample::of((written(store) - before) / window.as_secs_f64());
+        comparison.results.add_once(title, Unit::Bytes, comparison.stores.iter().zip(before).map(rate));
+    }
     comparison.add_memory();
 
     let mut section = Section::new("Small requests");

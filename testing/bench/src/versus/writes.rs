@@ -1,4 +1,4 @@
-//! Increments of one key, writes whose versions are kept, and small writes to a slow disk.
+//! Small writes to a slow disk, and writes whose versions are kept.
 
 use std::time::Duration;
 
@@ -15,33 +15,6 @@ use crate::requests::{CLIENTS, Operation, PREFIX, key_name, measure_load, random
 
 /// Typical of a network volume in a cloud.
 const FSYNC_DELAY: Duration = Duration::from_millis(3);
-
-pub(crate) async fn measure_increments(options: &Options) -> Section {
-    let keys = options.keys(10_000);
-    let value_size = options.value_size(256);
-    let rounds = options.rounds(5);
-    let duration = options.duration(2);
-    let mut comparison = Comparison::start(options, &[System::Http], 3).await;
-    let rate = async |store: &Store, operation| {
-        let workers = store.target(keys, value_size).await.workers(operation, CLIENTS);
-        Sample::rate(measure_load(Load::start(workers, keys), duration, &store.pids()).await)
-    };
-    let increments = async |store: &Store| rate(store, Operation::Increment).await;
-    comparison.measure("increments of one key", Unit::PerSecond, rounds, increments).await;
-    let relative = async |store: &Store| {
-        let puts = rate(store, Operation::Write).await;
-        Sample::of(increments(store).await.value / puts.value)
-    };
-    comparison.measure("the same, relative to puts", Unit::Factor, rounds, relative).await;
-    let mut section = Section::new("A counter");
-    section.note(format!(
-        "{CLIENTS} clients are spread over three nodes. They increment the same key, or put {value_size} bytes into {} \
-         keys. Rounds: {rounds} of {duration:?}.",
-        count(keys)
-    ));
-    comparison.results.report(&mut section);
-    section
-}
 
 pub(crate) async fn measure_slow_fsync(options: &Options) -> Section {
     let keys = options.keys(10_000);
