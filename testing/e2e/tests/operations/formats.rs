@@ -209,6 +209,8 @@ async fn write_fixture(to: &Path) {
     write_ring(&cluster).await;
     // The archive gets the ring from this snapshot. The later commands are in its log.
     muster(&["-e", &cluster.endpoint(0), "archive", "snapshot"]).await.exits(0);
+    // The compaction will remove these changes from the history.
+    write_forgotten_versions(&cluster).await;
     post(&cluster, "/cluster/revision", json!({"revision": START})).await;
     // A node may have no reason to propose `RaiseVersion`, but a follower can always forward it.
     let version: u8 = cluster.nodes[0].metric(&cluster.http, "muster_cluster_version").await.unwrap();
@@ -396,21 +398,26 @@ async fn write_as_operator(cluster: &Cluster) {
     logged_in("olga").delete(url("/locks/stuck")).query("token", &lock["token"]).ok().await;
 }
 
-async fn write_kept_versions(cluster: &Cluster) {
+async fn write_forgotten_versions(cluster: &Cluster) {
     let url = |key: &str| cluster.nodes[0].url(&format!("/kv/flags/{key}"));
     cluster.http.put(url("color"), "before the rule").ok().await;
-    let rule = json!({"prefix": "flags/", "versions": 3}).to_string();
+    let rule = json!({"prefix": "flags/", "versions": 4}).to_string();
     cluster.http.put(cluster.nodes[0].url("/versions/rules"), rule).ok().await;
-    for value in ["red", &"g".repeat(2_100), "blue"] {
-        cluster.http.put(url("color"), value.to_owned()).query("message", "für den Test").ok().await;
-    }
     for key in ["deleted", "forgotten", "purged", "purged"] {
         cluster.http.put(url(key), "on").ok().await;
     }
     post(cluster, "/versions/purge", json!({"key": "flags/purged"})).await;
-    cluster.http.delete(url("deleted")).query("message", "unused").ok().await;
     // A leader would propose `ForgetDeleted` only after a month.
     let revision = cluster.http.delete(url("forgotten")).ok().await.revision();
     let forget = postcard::to_vec(&(21_u8, vec![("flags/forgotten", revision)])).unwrap();
     forward_command(cluster, &forget).await;
+}
+
+/// Writes kept versions with an author and a message.
+async fn write_kept_versions(cluster: &Cluster) {
+    let url = |key: &str| cluster.nodes[0].url(&format!("/kv/flags/{key}"));
+    for value in ["red", &"g".repeat(2_100), "blue"] {
+        cluster.http.put(url("color"), value.to_owned()).query("message", "für den Test").ok().await;
+    }
+    cluster.http.delete(url("deleted")).query("message", "unused").ok().await;
 }
