@@ -18,8 +18,8 @@ keys a b instance long
 
 # The file of a key with a lease is left out, also if the lease comes or goes meanwhile.
 echo 2 >one/instance
-fails 4 'left out the file of "app/instance"' race muster del app/instance
-fails 4 'left out the file of "app/instance"' race muster put app/instance 1 --ttl 1h
+fails 1 'left out the file of "app/instance"' race muster del app/instance
+fails 1 'left out the file of "app/instance"' race muster put app/instance 1 --ttl 1h
 test "$(muster get app/instance)" = 1
 fails 4 'left out 1 changed file' muster apply one app/ --check
 rm one/instance

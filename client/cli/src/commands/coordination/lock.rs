@@ -18,8 +18,8 @@ use crate::output::{self, Format};
 /// Run a command while holding a lock
 ///
 /// Waits for the lock, runs the command, releases the lock, and exits with the command's status. If the lock is lost
-/// meanwhile, the command is stopped and the exit status is 1. If the command dies of a signal, its descendants are
-/// stopped before the lock is released.
+/// meanwhile, the command is stopped and the exit status is 1. If the command dies of a signal, or exits with 128 plus
+/// a signal, its descendants are stopped before the lock is released.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster lock backup -- ./backup.sh

@@ -42,7 +42,8 @@ enum RoleCommand {
     Del { name: String },
     /// Grant a permission to a role, replacing any existing permission for the same keys
     ///
-    /// If the role may read and write these keys in both keyspaces, as after `user add --write`, this narrows both.
+    /// If the role may read and write these keys in both keyspaces, as after `user add --write`, this narrows both,
+    /// unless you add --ring.
     Allow {
         /// The name of the role
         name: String,

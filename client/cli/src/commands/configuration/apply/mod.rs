@@ -50,7 +50,7 @@ const PORTABLE_MAX_CONDITIONS: usize = 128;
 /// Each file becomes one key, byte for byte; .git and untracked files that Git ignores are left out. The command lists
 /// the changed keys, and writes them in one transaction, so readers see all of the change or none. It fails if another
 /// client makes a conflicting change meanwhile; status 4 means that nothing was written. It never touches keys with a
-/// lease or a TTL, and leaves out their files.
+/// lease or a TTL. If the file of such a key differs, it writes the other changes, and then fails.
 ///
 /// It names the other users whose changes it overwrites. In a Git checkout, the commit's id and subject are the default
 /// message, if a rule keeps versions under the prefix. A checkout needs a working `git` to tell which files are ignored,
@@ -138,7 +138,7 @@ impl Apply {
             // Don't take a closed pipe for success, because nothing has been written yet.
             .map_err(|error| Failure::new(Status::Failed, format!("failed to write to standard output: {error}")))?;
         if changes.is_empty() {
-            return source.check_all_applied();
+            return source.check_all_applied(Status::ConditionNotMet);
         }
         overwritten.iter().flatten().for_each(|change| output::print_to_stderr(&authors::describe(change, self.check)));
         if self.check {
@@ -147,14 +147,14 @@ impl Apply {
         let message = default_message.unwrap_or_else(|| given_message.to_owned());
         let mut plan = Plan { source, stored, changes, read_time, message };
         let Commit::Written { revision, was_locked } = self.commit(client, &mut plan).await? else {
-            return plan.source.check_all_applied();
+            return plan.source.check_all_applied(Status::ConditionNotMet);
         };
         let printed = self.print_undo(connect, client, &plan.stored, revision, format);
         if was_locked {
             self.verify(client, &mut plan.source, revision).await?;
         }
         printed?;
-        plan.source.check_all_applied()
+        plan.source.check_all_applied(Status::Failed)
     }
 
     /// Returns the message from Git, unless the user has given one or no rule would keep it. The apply does not depend on it.

@@ -121,10 +121,10 @@ impl Source {
         }
     }
 
-    /// Fails if a file was left out although its key differs. That key will also vanish with its lease.
-    pub(super) fn check_all_applied(&self) -> Result<(), Failure> {
+    /// Fails with `status` if a file was left out although its key differs. That key will also vanish with its lease.
+    pub(super) fn check_all_applied(&self, status: Status) -> Result<(), Failure> {
         let message = format!("left out {}", output::format_count(self.unapplied, "changed file", "changed files"));
-        if self.unapplied == 0 { Ok(()) } else { Err(Failure::new(Status::ConditionNotMet, message)) }
+        if self.unapplied == 0 { Ok(()) } else { Err(Failure::new(status, message)) }
     }
 
     /// Returns the keys that `--prune` deletes.
