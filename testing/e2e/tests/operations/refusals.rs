@@ -492,5 +492,6 @@ async fn a_misspelled_variable_leaves_no_node_open_alone_or_without_its_archive(
     // This node finds its cluster anyway.
     let mut cluster = Plan::new(1).lay();
     cluster.nodes[0].process.set_env("MUSTER_REGISTRY_IMAGE", "muster/registry");
+    cluster.registry.start().await;
     cluster.start_all().await;
 }
