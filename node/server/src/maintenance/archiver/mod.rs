@@ -32,7 +32,7 @@ use muster_api::archive::ArchiveStatus;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
 use muster_replication::raft::{ClusterView, Replication};
-use muster_store::model::archive::ArchiveCursor;
+use muster_store::model::archive::{ArchiveCursor, SuccessionState};
 use muster_store::model::{ClusterOperation, records};
 use muster_store::storage::Storage;
 use parking_lot::Mutex;
@@ -176,7 +176,9 @@ impl Archiver {
 
     /// Whether this leader waits because the archive may belong to another live cluster.
     pub(crate) fn waits_for_predecessor(&self) -> bool {
-        self.core.lock().state() == State::Waiting
+        // The core learns of `muster archive resume` only at its next poll.
+        let is_permitted = self.succession().is_some_and(|it| it.state == SuccessionState::Permitted);
+        !is_permitted && self.core.lock().state() == State::Waiting
     }
 
     fn observe(&self, uploader: Option<&Uploader<'_>>) -> Facts {

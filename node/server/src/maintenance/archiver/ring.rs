@@ -52,7 +52,10 @@ impl Uploader<'_> {
         let was_idle = self.ring.lock().is_idle;
         if self.check_ring_is_unchanged().await {
             // From now on, the heartbeats tell readers that the copy is current.
-            return if was_idle { Ok(()) } else { self.write_manifest(|_| {}).await.map(drop) };
+            let written = if was_idle { Ok(()) } else { self.write_manifest(|_| {}).await.map(drop) };
+            // Otherwise the retry would succeed without a write, and report that the store works again.
+            self.ring.lock().is_idle &= written.is_ok();
+            return written;
         }
         drop(self.archiver.ring.start_scan(false).await?);
 
