@@ -15,6 +15,7 @@ use rcgen::{
 use ring::hkdf::{HKDF_SHA256, Salt};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
+use x509_cert::der::Decode;
 
 use crate::SecretError;
 
@@ -153,6 +154,14 @@ impl std::fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.name())
     }
+}
+
+/// Returns the TTL with which a profile's certificate was issued, unless that was the default.
+pub fn read_profile_ttl(certificate: &CertificateDer<'_>) -> Option<Duration> {
+    let certificate = x509_cert::Certificate::from_der(certificate).ok()?;
+    let validity = certificate.tbs_certificate().validity();
+    let ttl = validity.not_after.to_unix_duration().checked_sub(validity.not_before.to_unix_duration() + DAY)?;
+    (ttl < MAX_PROFILE_TTL).then_some(ttl)
 }
 
 impl IssuedCertificate {

@@ -92,9 +92,8 @@ impl Keyspaces {
     }
 
     fn reclaim_memory_and_values(&self) {
-        // Allocate and free a large buffer to make mimalloc return unused memory to the OS. mimalloc returns memory
-        // only when it frees a page, which never happens on an idle node.
-        drop(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
+        // By itself, mimalloc returns unused memory to the OS only while it allocates much, so an idle node would keep it.
+        mimalloc::collect(false);
         let results = [
             self.if_writable(|disk| self.state.collect_value_garbage(disk)),
             self.if_writable(|disk| self.ring.collect_value_garbage(disk)),

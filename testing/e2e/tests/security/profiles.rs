@@ -34,7 +34,7 @@ async fn a_profile_ends_on_open_connections_unless_its_files_are_replaced() {
     let http = Http::with(&Credentials::from_profile(site.file("brief")));
     let registry = site.cluster.registry.url().replace("http:", "https:");
     http.get(format!("{registry}/nodes")).ok().await;
-    site.as_root(&["user", "profile", "app", &site.file("renewed")]).await.exits(0);
+    site.as_root(&["user", "profile", "app", &site.file("renewed"), "--ttl", "1h"]).await.exits(0);
 
     let poll = http.get(site.url("/watch?prefix=k&wait=1m")).within(SOON).expect(401);
     let lock = http.post(site.url("/locks/job"), &json!({"ttl": "9s", "wait": "1m"})).within(SOON).expect(401);
@@ -106,4 +106,19 @@ async fn a_rotation_names_the_users_of_old_profiles() {
     site.as_root(&["wait", "leader"]).await.exits(0);
     assert!(rotate(&site, &briefly).await.exits(4).err.contains("nodes that cannot tell"));
     assert!(rotate(&site, &["--force"]).await.exits(0).err.contains("nodes that cannot tell"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renewed_profile_keeps_its_ttl() {
+    let site = Secured::start(1).await;
+    site.add_app().await;
+    let issue = async |name: &str, flags: &[&str]| {
+        let said = site.as_root(&[&["user", "profile", "app", &site.file(name)], flags].concat()).await.exits(0).out;
+        said.split_once("it expires at ").map(|(_, time)| time.to_owned())
+    };
+    let first = issue("weekly", &["--ttl", "7d"]).await.unwrap();
+    let renewed = issue("weekly", &[]).await.unwrap();
+    let later = issue("other", &["--ttl", "7d"]).await.unwrap();
+    assert!(first <= renewed && renewed <= later, "{first} {renewed} {later}");
+    assert_eq!(issue("app", &[]).await, None);
 }

@@ -229,7 +229,7 @@ pub(crate) async fn write_profile(
 ) -> Result<(), Failure> {
     let no_secret = || Error::Invalid("only the cluster's secret can sign a profile; add --secret FILE".to_owned());
     let secrets = connect.open_secret_file()?.ok_or_else(no_secret)?.current();
-    if directory.join("key.pem").exists() && !is_profile(directory) {
+    if directory.join("key.pem").exists() && read_profile_certificate(directory).is_none() {
         let directory = directory.display();
         return Err(command_failure(format!(
             "{directory} has a key.pem that is not part of a profile; move it away, or choose another directory"
@@ -252,10 +252,11 @@ pub(crate) async fn write_profile(
     files.iter().try_for_each(|(name, content)| write_private_file(&directory.join(name), content))
 }
 
-/// Returns whether the certificate in `directory` comes from [`write_profile`], and not from the user's own CA.
-fn is_profile(directory: &Path) -> bool {
+/// Returns the certificate in `directory` if it comes from [`write_profile`], and not from the user's own CA.
+pub(super) fn read_profile_certificate(directory: &Path) -> Option<CertificateDer<'static>> {
     CertificateDer::from_pem_slice(&Source::file(directory.join("cert.pem")).read().unwrap_or_default())
-        .is_ok_and(|der| der.windows(GENERATION.len()).any(|text| text == GENERATION.as_bytes()))
+        .ok()
+        .filter(|der| der.windows(GENERATION.len()).any(|text| text == GENERATION.as_bytes()))
 }
 
 fn ca_bundle_pem(secrets: &Secrets) -> String {

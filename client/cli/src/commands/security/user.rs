@@ -11,7 +11,7 @@ use muster_client::api::users::{Access, Change, KeyspaceKind, OPERATOR, Permissi
 use muster_client::{Client, Consistency};
 use muster_common::settings::{Kind, Source};
 use muster_doctor::words::format_age;
-use muster_secret::MAX_PROFILE_TTL;
+use muster_secret::{MAX_PROFILE_TTL, read_profile_ttl};
 
 use crate::all_keys;
 use crate::commands::security::{password, role, secret};
@@ -92,7 +92,8 @@ enum UserCommand {
         /// The default for the reads of clients with this profile: linearizable or local
         #[arg(long, value_name = "LEVEL")]
         consistency: Option<Consistency>,
-        /// How long the profile is valid, such as 1h or 90d. Its open connections end then too [default: ten years]
+        /// How long the profile is valid, such as 1h or 90d. Its open connections end then too [default: as long as
+        /// the profile that it replaces, or ten years]
         #[arg(long, value_name = "DURATION", value_parser = parse_profile_ttl)]
         ttl: Option<Duration>,
     },
@@ -137,6 +138,8 @@ impl User {
             UserCommand::List => return print_users(client, format).await,
             UserCommand::Login(login) => return login.run(client, format).await,
             UserCommand::Profile { name, directory, consistency, ttl } => {
+                // A renewal must not turn a brief profile into one for ten years.
+                let ttl = ttl.or_else(|| read_profile_ttl(&secret::read_profile_certificate(&directory)?));
                 secret::write_profile(connect, &name, &directory, ttl).await?;
                 if let Some(consistency) = consistency {
                     secret::write_private_file(&directory.join("consistency"), &format!("{consistency}\n"))?;
