@@ -256,7 +256,11 @@ fn remove_generations_except(state_dir: &Path, number: Option<u64>) -> Result<()
 fn remove_generation_dir(dir: &Path) -> Result<(), OpenError> {
     foreign::remove_engine_files(dir)?;
     let parent = dir.parent().unwrap_or(dir);
-    File::open(parent).and_then(|parent| parent.sync_all()).map_err(|error| OpenError::io("fsync", parent, error))
+    match File::open(parent).and_then(|parent| parent.sync_all()) {
+        // A restore may have deleted its whole temporary state meanwhile.
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        synced => synced.map_err(|error| OpenError::io("fsync", parent, error)),
+    }
 }
 
 /// Lists the numbers and directories of all generations.
