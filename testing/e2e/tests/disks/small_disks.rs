@@ -339,7 +339,12 @@ async fn follower_behind(free: u64) -> (Disk, Cluster, usize, usize) {
     cluster.nodes[follower].process.pause();
     disk.fill(free);
     overwrite(&cluster, leader, 60, 3).await;
+    let index = async |name| cluster.nodes[leader].metric::<u64>(&cluster.http, name).await.unwrap();
+    let missed = index("muster_raft_applied_index").await;
     overwrite(&cluster, leader, 60, 4).await;
+    // Until then, the follower could catch up without a snapshot.
+    let is_purged = async || (index("muster_raft_purged_index").await >= missed).then_some(());
+    eventually("the leader has purged its log", SOON, is_purged).await;
     (disk, cluster, leader, follower)
 }
 
