@@ -678,7 +678,7 @@ impl<'a> Report<'a> {
         if node_statuses(evidence).any(|status| status.holds_upgrade) {
             let what = "the upgrade is held by --hold-version, so the features of the new release are off";
             let advice =
-                "Run `muster cluster finalize-upgrade` to commit to the new release, or roll back to the previous one.";
+                "Once all nodes are upgraded, run `muster cluster finalize-upgrade`. Until then, you can roll back.";
             self.add(Code::UPGRADE_HELD.note(what, advice));
         }
     }
