@@ -10,7 +10,7 @@ use super::changes::{Change, ChangeCursor, ChangeQuery};
 use super::results::RESULT_OVERHEAD;
 use super::{KeyRow, Reader};
 use crate::model::kept::KeptList;
-use crate::model::{Cursor, ReadError};
+use crate::model::{Cursor, ReadError, Rejection};
 use crate::rows::{self, KEPT_VERSION, kept_row_name};
 
 /// A page of a range's changes ends once it has searched this many segments' worth of events (64 MiB) or kept versions, so
@@ -54,9 +54,10 @@ impl<'a> ChangePage<'a> {
             rows::check_revision_in_range(before.revision, needed, reader.revision())?;
         }
         let before = before.or(query.revision.map(|revision| Cursor::start_of_revision(revision + 1)));
-        let mut searched = 0;
+        let (mut searched, mut reached) = (0, u64::MAX);
         let end = reader.visit_history_before(&query.keys, before, |event| {
             let revision = event.at.revision;
+            reached = revision;
             searched += event.size() as u64;
             let (is_wanted, is_exhausted) = (query.visible.contains(event.key), searched > self.max_searched_bytes());
             let needs_time = query.since.is_some() && (is_wanted || is_exhausted);
@@ -81,6 +82,12 @@ impl<'a> ChangePage<'a> {
             }
             Ok(if self.is_full() || is_exhausted { Break(Some(event.at)) } else { Continue(()) })
         })?;
+        // The size limit may have deleted events that this reader still counts as history. The scan has then ended early.
+        let first_left = reader.generation.engine()?.event_log().deleted_before_revision();
+        if end.is_continue() && query.revision.is_some_and(|revision| revision < first_left) {
+            return Err(Rejection::Compacted { oldest: first_left }.into());
+        }
+        let oldest = oldest.max(first_left.min(reached).min(before.map_or(reader.revision() + 1, |at| at.revision)));
         // The first write has revision 2.
         let is_complete =
             oldest <= 2 || query.revision.is_some() || query.is_too_old(self.attributor.find_time(oldest)?);

@@ -53,17 +53,28 @@ pub(super) fn check_rows(state: &State, model: &Model) {
 }
 
 /// Checks that the history of a key begins with its kept versions.
-pub(super) fn check_list(reader: &Reader, model: &Model, key: &Bytes) {
+pub(super) fn check_list(state: &State, reader: &Reader, model: &Model, key: &Bytes) {
     let Some(list) = model.kept.get(key) else { return };
-    let (changes, _) = reader.read_key_versions(key, None, list.len()).unwrap();
-    assert_eq!(&Vec::from_iter(changes.iter().rev().map(to_kept)), list, "{key:?}");
+    let read = reader.read_key_versions(key, None, list.len());
+    if !was_cut(state, &read) {
+        assert_eq!(&Vec::from_iter(read.unwrap().0.iter().rev().map(to_kept)), list, "{key:?}");
+    }
+}
+
+/// Returns whether a read has failed because the size limit has deleted events after its reader was created.
+fn was_cut<T>(state: &State, read: &Result<T, ReadError>) -> bool {
+    let history = state.subscribe_progress().borrow().history;
+    matches!(read, Err(ReadError::Rejected(Rejection::Compacted { oldest })) if (history.floor + 1..=history.complete_from).contains(oldest))
 }
 
 /// Checks that a key's state at a revision is either right or unknown. Returns whether it is known.
-pub(super) fn check_state_at(reader: &Reader, model: &Model, key: &Bytes, revision: u64) -> bool {
+pub(super) fn check_state_at(state: &State, reader: &Reader, model: &Model, key: &Bytes, revision: u64) -> bool {
     let read = reader.read_key_versions(key, Some(revision), 1);
     if let Err(ReadError::UnknownVersion { oldest, .. }) = read {
         assert!(revision < oldest && model.kept.get(key).is_none_or(|list| revision < list[0].revision));
+        return false;
+    }
+    if was_cut(state, &read) {
         return false;
     }
     let found = read.unwrap().0.pop().and_then(|change| change.current);
@@ -96,9 +107,10 @@ pub(super) fn check_changes_before_history(reader: &Reader, model: &Model, keys:
 
 /// Checks that the changes of one revision are either refused, or right for each key that is listed or was kept then.
 /// Returns whether kept versions supplied them.
-pub(super) fn check_undo(reader: &Reader, model: &Model, keys: Keys, revision: u64) -> bool {
+pub(super) fn check_undo(state: &State, reader: &Reader, model: &Model, keys: Keys, revision: u64) -> bool {
     let query = ChangeQuery { revision: Some(revision), with_previous: true, ..ChangeQuery::new(keys.clone(), 2) };
     let (found, kept_only_before) = match read_all(reader, query) {
+        read if was_cut(state, &read) => return false,
         Err(ReadError::UnknownVersion { .. } | ReadError::Rejected(Rejection::Compacted { .. })) => {
             assert!(revision <= model.oldest());
             return false;
@@ -124,7 +136,7 @@ pub(super) fn check_restore(state: &State, model: &Model) {
         .unwrap();
     check_rows(&restored, model);
     let reader = restored.reader().unwrap();
-    model.kept.keys().for_each(|key| check_list(&reader, model, key));
+    model.kept.keys().for_each(|key| check_list(&restored, &reader, model, key));
     assert_eq!(reader.keep_rules().unwrap().0, model.rules);
     assert_eq!(restored.cluster_version() == ClusterVersion::V9, !model.rules.is_empty());
 }

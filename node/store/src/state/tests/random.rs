@@ -632,16 +632,17 @@ impl<'a> Run<'a> {
             kept::check_changes_before_history(reader, &self.model, keys);
         }
         for key in self.sample_keys() {
-            kept::check_list(reader, &self.model, &key);
+            kept::check_list(&self.state, reader, &self.model, &key);
             // Most revisions are far from a kept version, so look around those.
             let list = self.model.kept.get(&key).map_or(&[][..], |list| list);
             let near = list.get(self.dice.random_range(0..=list.len())).map_or(self.model.revision, |it| it.revision);
             let revision = near.saturating_sub(self.dice.random_range(0..3));
-            if kept::check_state_at(reader, &self.model, &key, revision) && revision < self.model.oldest() {
+            if kept::check_state_at(&self.state, reader, &self.model, &key, revision) && revision < self.model.oldest()
+            {
                 self.note("read of a kept version");
             }
             let keys = Keys::Prefix(key.slice(..self.dice.random_range(0..=key.len())));
-            if self.one_in(3) && kept::check_undo(reader, &self.model, keys, near) {
+            if self.one_in(3) && kept::check_undo(&self.state, reader, &self.model, keys, near) {
                 self.note("undo from kept versions");
             }
         }
