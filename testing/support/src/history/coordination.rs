@@ -452,7 +452,7 @@ pub async fn finish(transport: &impl Transport) -> Result<(), String> {
         let is_done = transport.record(|record| {
             let history = record.history();
             let last = |prefix| history.states(prefix).pop_last().unwrap_or_default().1.into_keys();
-            left = last(LEASED).chain(last(QUEUE)).collect();
+            left = [LEASED, QUEUE, SEMAPHORE_QUEUE].into_iter().flat_map(last).collect();
             // After a gap, only time can tell.
             if history.until + 1 < from { node >= 16 } else { left.is_empty() && history.until >= revision }
         });
