@@ -404,7 +404,8 @@ async fn keep_versions(cluster: &Cluster) {
 
 async fn has_kept_versions(cluster: &Cluster) {
     for node in &cluster.nodes {
-        let history: watch::History = cluster.http.get(node.url("/history/early")).ok().await.json();
+        let history: watch::History =
+            cluster.http.get(node.url("/history/early?consistency=linearizable")).ok().await.json();
         let found = history.events.iter().map(|it| (it.value().unwrap(), it.author.as_deref(), it.message.as_deref()));
         let author = Some("(anonymous)");
         assert_eq!(Vec::from_iter(found), [(&b"new"[..], author, Some("why")), (b"old", author, None)]);
