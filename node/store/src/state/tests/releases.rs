@@ -13,6 +13,7 @@ use tempfile::TempDir;
 
 use super::formats;
 use crate::model::auth::users::Users;
+use crate::model::kept::{KeepRules, KeptListRow};
 use crate::model::{IdempotencyRecord, Landmarks, Write};
 use crate::rows::{self, AppliedState, Deletion, Lease};
 use crate::state::apply::sessions::SessionRow;
@@ -113,16 +114,20 @@ fn the_stopped_nodes_have_every_kind_of_row() {
     for (kind, value, is_large) in unpack_all("stopped.tar.gz").iter().flat_map(|dir| read_rows(dir.path())) {
         match kind.as_str() {
             "a" => _ = decode_whole::<AuthorChanges>(&value),
-            "c" => _ = str::from_utf8(&value).unwrap(),
+            "c" | "n" => _ = str::from_utf8(&value).unwrap(),
             "e" | "g" | "o" | "t" => assert!(value.is_empty()),
+            "h" => _ = decode_whole::<KeptListRow<String>>(&value),
             "i" => _ = decode_whole::<IdempotencyRecord>(&value),
-            "k" => {
+            // This kept change is a delete.
+            "v" if value.is_empty() => {}
+            "k" | "v" => {
                 let (head, key) = (rows::parse_key_row_header(&value).unwrap().0, rows::parse_key_row(&value).unwrap());
                 assert_eq!(rows::encode_key_row(head, key.content_type.as_deref(), &key.value), value);
                 key_places.insert(is_large);
             }
             "l" => _ = decode_whole::<Lease>(&value),
             "mapplied" => _ = decode_whole::<AppliedState>(&value),
+            "mkept" => _ = decode_whole::<KeepRules>(&value),
             "mlandmarks" => _ = decode_whole::<Landmarks>(&value),
             "mlayout" => _ = decode_whole::<Layout>(&value),
             // Only the replication layer can decode it, which it does at each start.
