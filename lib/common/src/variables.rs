@@ -29,7 +29,7 @@ pub fn warn_about_unknown_variables(server: &Command) {
 /// Says why the server must not start, if an unknown variable looks like a vital setting that it lacks.
 pub(crate) fn explain_misspelled_vital_variable(server: &Command, given: &ArgMatches) -> Option<String> {
     let unknown = find_unknown_variables(server);
-    // A subcommand serves nobody, but a restore records whether its data is secured.
+    // Subcommands start no server, so only the first entry applies: a restore records whether it had a secret.
     let settings = &VITAL_SETTINGS[..if given.subcommand().is_some() { 1 } else { VITAL_SETTINGS.len() }];
     settings.iter().find_map(|(beginning, flags, lack)| {
         let name = unknown.iter().find(|name| name.starts_with(beginning))?;

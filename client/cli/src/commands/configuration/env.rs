@@ -93,7 +93,7 @@ impl Env {
                 return Err(Failure::new(Status::Failed, problem));
             }
             log::warn!("{problem}");
-            // An inherited value would pass for that of the key.
+            // Otherwise the program would take an inherited value for the key's value.
             command.env_remove(name);
         }
         let error = command.args(&self.command[1..]).exec();
