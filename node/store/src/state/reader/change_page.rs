@@ -54,10 +54,9 @@ impl<'a> ChangePage<'a> {
             rows::check_revision_in_range(before.revision, needed, reader.revision())?;
         }
         let before = before.or(query.revision.map(|revision| Cursor::start_of_revision(revision + 1)));
-        let (mut searched, mut reached) = (0, u64::MAX);
+        let mut searched = 0;
         let end = reader.visit_history_before(&query.keys, before, |event| {
             let revision = event.at.revision;
-            reached = revision;
             searched += event.size() as u64;
             let (is_wanted, is_exhausted) = (query.visible.contains(event.key), searched > self.max_searched_bytes());
             let needs_time = query.since.is_some() && (is_wanted || is_exhausted);
@@ -82,12 +81,16 @@ impl<'a> ChangePage<'a> {
             }
             Ok(if self.is_full() || is_exhausted { Break(Some(event.at)) } else { Continue(()) })
         })?;
-        // The size limit may have deleted events that this reader still counts as history. The scan has then ended early.
+        // The size limit may have deleted events that this reader still counts as history. The scan has then ended early,
+        // perhaps within a revision, so give what a new reader would.
         let first_left = reader.generation.engine()?.event_log().deleted_before_revision();
-        if end.is_continue() && query.revision.is_some_and(|revision| revision < first_left) {
-            return Err(Rejection::Compacted { oldest: first_left }.into());
+        if end.is_continue() && first_left > oldest {
+            if query.revision.or(before.map(|at| at.revision)).is_some_and(|revision| revision < first_left) {
+                return Err(Rejection::Compacted { oldest: first_left }.into());
+            }
+            self.changes.retain(|change| change.revision >= first_left);
         }
-        let oldest = oldest.max(first_left.min(reached).min(before.map_or(reader.revision() + 1, |at| at.revision)));
+        let oldest = oldest.max(first_left.min(reader.revision() + 1));
         // The first write has revision 2.
         let is_complete =
             oldest <= 2 || query.revision.is_some() || query.is_too_old(self.attributor.find_time(oldest)?);

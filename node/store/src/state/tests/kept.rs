@@ -194,6 +194,29 @@ fn a_page_skips_the_other_keys_of_a_large_revision() {
 }
 
 #[test]
+fn a_reader_from_before_a_cut_never_returns_part_of_a_revision() {
+    let (_dir, state) = keeping();
+    let puts = (0..1_000).map(|number| put(&format!("k{number:03}"), &"v".repeat(100)).into());
+    state.apply(&[entry(2, 0, puts.collect())]).unwrap();
+    write(&state, delete_prefix(""));
+    write(&state, put("last", ""));
+    state.persist().unwrap();
+    let (reader, total) = (state.reader().unwrap(), state.history_bytes());
+    let listing = ChangeQuery::new(Keys::ALL, 10_000);
+    let undo = ChangeQuery { revision: Some(1_002), with_previous: true, ..listing.clone() };
+    let mut refusals = 0;
+    for tenth in 0..9 {
+        state.drop_history_through(state.generation_number(), total * tenth / 10).unwrap();
+        assert_eq!(read_all(&reader, listing.clone()).unwrap().0.len(), 2_001, "after a cut at {tenth} tenths");
+        match read_all(&reader, undo.clone()) {
+            Err(ReadError::Rejected(Rejection::Compacted { .. })) => refusals += 1,
+            read => assert_eq!(read.unwrap().0.len(), 1_000),
+        }
+    }
+    assert!(refusals > 0, "no cut has reached the delete");
+}
+
+#[test]
 fn the_number_of_rules_is_limited() {
     let (_dir, state) = keeping();
     (1..MAX_RULES).for_each(|number| assert_eq!(write(&state, keep(&number.to_string(), 1)), Outcome::Configured));

@@ -668,7 +668,8 @@ impl<'a> Run<'a> {
             if let Err(ReadError::Rejected(Rejection::Compacted { oldest })) = page {
                 self.adopt_history_start();
                 assert!(oldest <= self.model.floor.max(self.model.complete_from));
-                return assert!(start.is_some_and(|start| start.revision < oldest), "{query:?}");
+                let is_lost = matches!(query.before, Some(ChangeCursor::History(at)) if at.revision < oldest);
+                return assert!(is_lost, "{query:?}");
             }
             let ChangeList { changes, next, .. } = page.unwrap();
             assert!(changes.len() <= limit);
