@@ -170,7 +170,7 @@ def test_a_watch_ends_with_its_profile_unless_that_is_replaced(secured: tuple[Se
         renewed.watch_key("expiry") as lasting,
         brief.watch_key("expiry") as ending,
     ):
-        write_profile("renewed")
+        write_profile("renewed", "--ttl=1h")
         for call in (lambda: next(ending), lambda: brief.put("expiry", "")):
             with pytest.raises(AuthenticationError, match="this profile has expired"):
                 call()
