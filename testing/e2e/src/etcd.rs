@@ -86,7 +86,12 @@ pub async fn put_all(client: &Client, pairs: impl Iterator<Item = (String, Bytes
 pub async fn write_all(client: &Client, operations: impl Iterator<Item = RequestOp>) {
     let written = stream::iter(operations).chunks(128).for_each_concurrent(8, async |success| {
         let txn = TxnRequest { success, ..TxnRequest::default() };
-        let _: TxnResponse = client.call_unary(Method::Txn, &txn).await.expect("a transaction");
+        while let Err(status) = client.call_unary::<TxnResponse>(Method::Txn, &txn).await {
+            // etcd refuses writes while it is far behind in applying them. Muster's overload has another code.
+            let is_behind = status.code == Code::Unknown && status.message.ends_with("too many requests");
+            assert!(is_behind, "a transaction has failed: {status:?}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
     });
     written.await;
 }
