@@ -19,6 +19,7 @@ const TABLES: &[(&str, &[&str], &[Excerpt])] = &[
         ("linearizable reads, 64 clients", "versus/requests", "linearizable reads, 64 clients"),
         ("local reads, 64 clients", "versus/requests", "local reads, 64 clients"),
         ("CPU time of an idle node, per second", "versus/requests", "processor time of an idle node, per second"),
+        ("bytes that an idle node writes, per second", "versus/requests", "bytes that an idle node writes, per second"),
         ("peak memory of a node", "versus/requests", "peak resident memory of a node"),
     ]),
     ("zookeeper", &["Muster", "etcd", "ZooKeeper", "ratio"], &[
@@ -57,6 +58,7 @@ const TABLES: &[(&str, &[&str], &[Excerpt])] = &[
     ]),
     ("large", BESIDE_ETCD, &[
         ("writes of new keys", "versus/large", "new keys: writes"),
+        ("the slowest of them", "versus/large", "new keys: slowest write"),
         ("bytes written to disk for each byte", "versus/large", "new keys: disk bytes for each byte"),
         ("linearizable reads", "versus/large", "linearizable reads"),
         ("list all values in pages of 500", "versus/large", "all values in pages of 500"),
