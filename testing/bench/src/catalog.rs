@@ -64,7 +64,7 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
     },
     Benchmark {
         name: "versus/fleet",
-        about: "10,000 clients with leases and watches lose a node, compared with etcd",
+        about: "5,000 clients with leases and watches lose a node, compared with etcd",
         measure: |options| block_on(versus::fleet::measure(options)),
     },
     Benchmark {

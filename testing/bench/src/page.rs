@@ -87,7 +87,8 @@ const TABLES: &[(&str, &[&str], &[Excerpt])] = &[
         ("disk bytes for each byte, first million values of 1 KiB", "aging/growth", "first third: disk bytes for each byte"),
         ("second million", "aging/growth", "second third: disk bytes for each byte"),
         ("third million", "aging/growth", "last third: disk bytes for each byte"),
-        ("a lock on a compacted prefix that had 100,000 keys, relative to a fresh prefix", "aging/churn", "lock through the service, 30 s after a compaction: times a fresh prefix"),
+        ("listing an empty, compacted prefix", "aging/churn", "list, 30 s after a compaction"),
+        ("locking and unlocking it", "aging/churn", "lock through the service, 30 s after a compaction"),
     ]),
 ];
 

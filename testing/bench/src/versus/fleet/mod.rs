@@ -35,7 +35,8 @@ struct Fleet {
 }
 
 pub(crate) async fn measure(options: &Options) -> Section {
-    let clients = options.clients(10_000) / PROCESSES * PROCESSES;
+    // With twice as many clients, etcd can lose its leader while the history is written, on two slow cores.
+    let clients = options.clients(5_000) / PROCESSES * PROCESSES;
     let changes = options.keys(500_000);
     let rounds = options.rounds(3);
     let results =
