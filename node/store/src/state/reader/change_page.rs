@@ -82,7 +82,7 @@ impl<'a> ChangePage<'a> {
             Ok(if self.is_full() || is_exhausted { Break(Some(event.at)) } else { Continue(()) })
         })?;
         // The size limit may have deleted events that this reader still counts as history. The scan has then ended early,
-        // perhaps within a revision. Like a new reader, refuse a start before the cut, and drop the changes before it.
+        // perhaps within a revision. Refuse a start before the cut and, like a new reader, drop the changes before it.
         let first_left = reader.generation.engine()?.event_log().deleted_before_revision();
         if end.is_continue() && first_left > oldest {
             if query.revision.or(before.map(|at| at.revision)).is_some_and(|revision| revision < first_left) {
