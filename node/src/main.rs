@@ -29,8 +29,6 @@ fn main() -> ExitCode {
     }
     return_freed_memory_under_a_limit();
     let flags = muster_server::flags::parse();
-    #[cfg(target_os = "linux")]
-    disable_huge_pages();
     // Raise the open-file limit now, because the storage opens many files at startup and macOS allows only 256 by
     // default.
     muster_listener::raise_file_limit();
@@ -99,11 +97,4 @@ fn return_freed_memory_under_a_limit() {
     if muster_store::memory::cgroup_limit().is_some() && env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
         mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 0);
     }
-}
-
-/// Disables transparent huge pages if the system allows it. With huge pages, each thread's stack would take 2 MiB of
-/// memory, and the heap would double in size.
-#[cfg(target_os = "linux")]
-fn disable_huge_pages() {
-    let _: Result<_, _> = rustix::thread::disable_transparent_huge_pages(true);
 }
