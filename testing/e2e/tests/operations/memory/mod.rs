@@ -26,8 +26,8 @@ use tokio::time::timeout;
 use crate::etcd::next;
 
 /// Limit for a node with 10,000 keys of 256 bytes that is idle after a load. It leaves out the pages of the program,
-/// whose size depends on how it was compiled. A node has 20.7 to 23.6 MiB at rest. If the allocator returns nothing, as
-/// with `MIMALLOC_PURGE_DELAY=-1`, the largest of the three keeps about 25 MiB.
+/// whose size depends on how it was compiled. A node has 17 to 22 MiB. If mimalloc expects transparent huge pages, it
+/// keeps about 25 MiB.
 const IDLE_LIMIT: u64 = 24 << 20;
 const KEYS: usize = 10_000;
 const WRITERS: usize = 32;
