@@ -264,7 +264,7 @@ impl Operator {
         let client = RingClient::new(&self.cluster, 0);
         let acked = self.acked.clone();
         spawn(&self.cluster, async move {
-            for number in 0.. {
+            for number in 0..=usize::MAX {
                 let key = number.to_string();
                 let write = RingWrite { value: Some(key.clone()), context: None };
                 if let RingResponse::Found(_) = client.perform(number % MACHINES, &key, Some(write)).await {
