@@ -121,6 +121,8 @@ fn the_changes_of_a_prefix_are_read_backwards_in_bounded_pages() {
 fn a_small_read_needs_no_thread_while_its_rows_are_in_memory() {
     let dir = tempfile::tempdir().unwrap();
     let state = open_started(&dir);
+    // The cached rows belong to one set of tables, which a merge in the background would replace.
+    state.stop_table_merges();
     let old = write_all(&state, (0..200).map(|n| put(&format!("{}/{n}", ["few", "many"][usize::from(n > 1)]), "v")));
     write_all(&state, [put("few/0", "new"), put("large", &"v".repeat(1_000))]);
     write_all(&state, (0..100).map(|_| put("other", "v")));
