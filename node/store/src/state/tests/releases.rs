@@ -28,21 +28,14 @@ use crate::values::Stub;
 const MISSING_VARIANTS: &[&str] = &[
     "Author::Certificate",
     "Author::Unproven",
-    "Encoded::ForgetDeleted",
-    "Encoded::FreeLock",
-    "Encoded::KeepVersions",
-    "Encoded::PurgeVersions",
-    "Envelope::WithMessage",
     "IpAddr::V6",
     "Owner::Node",
     "Owner::Unknown",
     "Step::Fill",
     "Step::Switch",
-    "UserChange::GrantOperator",
-    "UserChange::SetOwnPassword",
 ];
 /// Likewise, the kinds of rows of `/kv` that no fixture has yet.
-const MISSING_ROWS: &[&str] = &["h", "mkept", "n", "v"];
+const MISSING_ROWS: &[&str] = &[];
 
 fn unpack_all(name: &str) -> Vec<TempDir> {
     let fixtures = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../testing/e2e/testdata/formats");
