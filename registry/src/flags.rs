@@ -77,6 +77,8 @@ pub struct Flags {
     pub config: Option<PathBuf>,
 }
 
+impl muster_common::flags::Program for Flags {}
+
 impl Flags {
     /// Whether a node needs credentials to register.
     pub fn is_secured(&self) -> bool {

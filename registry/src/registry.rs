@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use muster_api::registry::{
     BootstrapRecord, Clusters, ExistingCluster, Nodes, Registration, RegistrationResponse, Seeds,
 };
+use muster_common::settings::{Kind, Source};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use uuid::Uuid;
@@ -114,6 +115,12 @@ impl Registry {
                 "loaded {nodes} nodes and {records} bootstrap records from {}",
                 dir.display()
             );
+        }
+        // Such a cluster keeps working, but its nodes may have been meant for several clusters.
+        for name in saved.records.keys() {
+            if let Some(mistake) = Kind::ClusterName.find_mistake(name, &Source::Variable) {
+                log::warn!("the name of the cluster {name:?} looks wrong: {mistake}");
+            }
         }
         let inner = Inner {
             has_records_file: saved.has_records_file,

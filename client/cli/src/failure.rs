@@ -122,7 +122,8 @@ impl From<Error> for Failure {
             }
             Status::Unavailable => "\nNothing was changed. Run `muster doctor` to find the cause.",
             _ if matches!(&error, Error::Refused { message, .. } if message == muster_listener::PROFILE_EXPIRED) => "",
-            _ if error.code() == Some(ErrorCode::Unauthenticated) => {
+            // With a context, the library has said how to log in again.
+            _ if error.code() == Some(ErrorCode::Unauthenticated) && !error.to_string().contains("`muster login ") => {
                 "\n`muster --help` lists the flags for users and certificates."
             }
             _ => "",

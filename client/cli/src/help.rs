@@ -19,7 +19,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Coordination", &["lease", "lock", "register"]),
     ("Operations", &["status", "doctor", "dashboard", "wait", "cluster"]),
     ("Backups", &["backup", "archive", "verify", "restore", "export", "import"]),
-    ("Security", &["secret", "user", "role"]),
+    ("Security", &["login", "whoami", "context", "secret", "user", "role"]),
     ("Tools", &["up", "bench", "completions"]),
 ];
 
@@ -158,6 +158,6 @@ mod tests {
         commands.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, commands);
-        assert!(commands.len() <= 33, "add a subcommand to an existing command instead");
+        assert!(commands.len() <= 36, "add a subcommand to an existing command instead");
     }
 }

@@ -17,7 +17,10 @@ mod offline;
 mod output;
 mod socket;
 mod survey;
+#[cfg(test)]
+mod tests;
 
+use std::any::TypeId;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -30,11 +33,12 @@ use commands::configuration::{apply, env, render};
 use commands::coordination::{lease, lock, register};
 use commands::data::{del, get, history, increment, list, put, revert, ring, txn, watch};
 use commands::monitoring::{dashboard, doctor, status, wait};
-use commands::security::{role, secret, user};
+use commands::security::{context, login, role, secret, user, whoami};
 use commands::tools::{bench, completions, up};
-use connect::ConnectOptions;
+use connect::{ConnectFlags, ConnectOptions};
 use failure::Failure;
 use muster_client::api::Key;
+use muster_common::settings::{self, Kind, Sources};
 use muster_common::{flags, logging, manual};
 use output::Format;
 
@@ -55,7 +59,7 @@ Exit status: 0 done, 1 failed, 2 usage, 3 not found, 4 condition not met,
 5 no node, no leader or too few owners, 6 outcome unknown (the write may have been applied).")]
 struct Cli {
     #[command(flatten)]
-    connect: ConnectOptions,
+    connect: ConnectFlags,
 
     /// Format of the results
     #[arg(short, long, global = true, value_name = "FORMAT", value_enum, default_value_t, env = "MUSTER_OUTPUT")]
@@ -64,7 +68,8 @@ struct Cli {
 
     /// TOML file with values for these flags, such as `endpoint = "http://127.0.0.1:8050"`
     ///
-    /// Flags override the environment, which overrides the file.
+    /// Flags override the file. For addresses and identities, a file given here overrides the environment, but one in
+    /// MUSTER_CONFIG does not.
     #[arg(long, global = true, value_name = "FILE", env = "MUSTER_CONFIG", help_heading = "Connection")]
     config: Option<PathBuf>,
 
@@ -100,6 +105,9 @@ enum Command {
     Archive(archive::Archive),
     Export(export::Export),
     Import(import::Import),
+    Login(login::Login),
+    Whoami(whoami::Whoami),
+    Context(context::Context),
     Secret(secret::Secret),
     User(user::User),
     Role(role::Role),
@@ -110,6 +118,24 @@ enum Command {
     /// Change settings, retire nodes, check the data, and other maintenance
     #[command(subcommand)]
     Cluster(Cluster),
+}
+
+impl flags::Program for Cli {
+    const OWN_TYPES: &[(TypeId, Kind)] = &[
+        flags::typed::<glob::Pattern>(Kind::Name),
+        flags::typed::<muster_client::UrlCheck>(Kind::Name),
+        flags::typed::<muster_client::RingConsistency>(Kind::Strict),
+        flags::typed::<muster_client::RingContext>(Kind::Strict),
+        flags::typed::<commands::data::past::AsOf>(Kind::Strict),
+    ];
+
+    fn kind_of_key(_: &clap::Command, key: &str) -> Option<Kind> {
+        settings::kind_of_client_key(key)
+    }
+
+    fn resolves_itself(key: &str) -> bool {
+        settings::selects_cluster_or_user(key) || key == "context" || key == "no-discovery"
+    }
 }
 
 /// Parses a key or a prefix, which may be any bytes.
@@ -125,7 +151,7 @@ fn main() -> ExitCode {
         return status;
     }
     help::print_and_exit_if_requested(Cli::command);
-    let cli: Cli = flags::try_parse(std::env::args_os())
+    let (cli, sources) = flags::try_parse_with_sources(std::env::args_os())
         .unwrap_or_else(|error| flags::print_and_exit(help::add_tips_for_unknown_command(error)));
     logging::init_logger(log::LevelFilter::Warn, logging::LogFormat::Text);
     flags::warn_about_tolerated_mistakes();
@@ -133,7 +159,7 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return Failure::from(error).report(),
     };
-    let result = runtime.block_on(run_command(cli));
+    let result = runtime.block_on(run_command(cli, sources));
     // Do not wait for background tasks, because the client may still be searching for nodes.
     runtime.shutdown_background();
     match result {
@@ -142,8 +168,19 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run_command(cli: Cli) -> Result<(), Failure> {
+async fn run_command(cli: Cli, sources: Sources) -> Result<(), Failure> {
     let Cli { connect, output, config: _, command } = cli;
+    // These commands must work even if the settings lead to no cluster, because some of them are the cure.
+    match command {
+        Command::Login(login) => login.run(&connect, sources, output).await,
+        Command::Context(context) => context.run(&sources, output),
+        Command::Up(up) => up.run(sources.first("cluster"), output).await,
+        Command::Completions(completions) => completions.run(Cli::command()),
+        command => run_with_cluster(command, connect.resolve(sources)?, output).await,
+    }
+}
+
+async fn run_with_cluster(command: Command, connect: ConnectOptions, output: Format) -> Result<(), Failure> {
     let client = || connect.build_client();
     match command {
         Command::Put(put) => put.run(&client()?, output).await,
@@ -195,43 +232,10 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::User(user) => user.run(&connect, output).await,
         Command::Role(role) => role.run(&client()?, output).await,
         Command::Wait(wait) => wait.run(&connect, output).await,
-        Command::Up(up) => up.run(connect.cluster(), output).await,
+        Command::Whoami(whoami) => whoami.run(&connect, output).await,
         Command::Bench(bench) => bench.run(&client()?, &connect.load_credentials()?, output).await,
-        Command::Completions(completions) => completions.run(Cli::command()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn servers_know_the_variables_of_all_commands() {
-        use muster_common::variables::{CLIENT_VARIABLES, list_variables};
-        for name in list_variables(&Cli::command()) {
-            let mut known = CLIENT_VARIABLES.split(' ').chain(["CONFIG", "SECRET"]);
-            assert!(known.any(|known| name == format!("MUSTER_{known}")), "{name}");
-        }
-    }
-
-    #[test]
-    fn the_client_library_knows_every_key_of_the_file() {
-        for key in Cli::command().get_arguments().filter_map(clap::Arg::get_long).filter(|key| *key != "config") {
-            assert!(muster_common::settings::kind_of_client_setting(key).is_some(), "{key}");
-        }
-    }
-
-    #[test]
-    fn the_registry_may_be_written_as_for_a_node() {
-        for args in [&["-ra", "http://r:1"][..], &["-ra=http://r:1"], &["-r", "http://r:1"]] {
-            let words = ["muster", "get", "k"].iter().chain(args).map(Into::into);
-            let cli: Cli = flags::try_parse(words).unwrap();
-            assert_eq!(cli.connect.configured_registries().unwrap()[0].endpoint(), "http://r:1", "{args:?}");
+        Command::Login(_) | Command::Context(_) | Command::Up(_) | Command::Completions(_) => {
+            unreachable!("`run_command` has run these")
         }
     }
 }

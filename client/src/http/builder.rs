@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use muster_common::settings::CREDENTIALS;
+
 use super::client::{Client, FOREVER, Settings};
 use super::credentials::Credentials;
+use super::environment::Environment;
 use super::error::Error;
 use super::transport::Transport;
 use crate::api::kv::Consistency;
@@ -25,17 +28,16 @@ pub(crate) const DEDUP_WINDOW: Duration = Duration::from_secs(8 * 60);
 /// The default cluster name. Nodes and registries use the same default.
 const CLUSTER: &str = "muster";
 
-/// Builds a [`Client`]. Building requires at least one endpoint or one registry.
+/// Builds a [`Client`]. Building requires an endpoint, a registry or a context.
 #[derive(Debug, Clone)]
 #[must_use = "it does nothing until `build`"]
 pub struct Builder {
-    addresses: Addresses,
-    /// The addresses that count if the code gives none. `None` unless the builder has read the environment.
-    pub(super) fallback_addresses: Option<Addresses>,
-    cluster: Option<String>,
-    consistency: Option<Consistency>,
-    credentials: Credentials,
-    settings: Settings,
+    pub(super) addresses: Addresses,
+    pub(super) cluster: Option<String>,
+    pub(super) consistency: Option<Consistency>,
+    pub(super) credentials: Credentials,
+    pub(super) settings: Settings,
+    pub(super) environment: Environment,
 }
 
 /// The addresses from one source. Two sources are never combined, because they may lead to different clusters.
@@ -51,6 +53,7 @@ impl Default for Builder {
             registries: Vec::new(),
             cluster: CLUSTER.to_owned(),
             checks_cluster_name: false,
+            context: None,
             timeout: TIMEOUT,
             attempt_timeout: ATTEMPT_TIMEOUT,
             connect_timeout: CONNECT_TIMEOUT,
@@ -63,11 +66,11 @@ impl Default for Builder {
         };
         Self {
             addresses: Addresses::default(),
-            fallback_addresses: None,
             cluster: None,
             consistency: None,
             credentials: Credentials::default(),
             settings,
+            environment: Environment::default(),
         }
     }
 }
@@ -98,9 +101,10 @@ impl Builder {
         self
     }
 
-    /// Sets the user, the client certificate and the trusted CAs.
+    /// Sets the user, the client certificate and the trusted CAs. The environment then supplies none of them.
     pub fn credentials(mut self, credentials: Credentials) -> Self {
         self.credentials = credentials;
+        self.environment.overridden.extend(CREDENTIALS);
         self
     }
 
@@ -117,6 +121,7 @@ impl Builder {
     /// might not deduplicate a later retry.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;
+        self.environment.overridden.push("timeout");
         self
     }
 
@@ -152,6 +157,7 @@ impl Builder {
     /// default, and adds only addresses that the client can reach. Turn it off to use only the configured endpoints.
     pub fn discovery(mut self, on: bool) -> Self {
         self.settings.discovery = on;
+        self.environment.overridden.push("no-discovery");
         self
     }
 
@@ -159,6 +165,7 @@ impl Builder {
     /// [the profile](Credentials::from_profile) if it has one, and otherwise [`Consistency::Linearizable`].
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = Some(consistency);
+        self.environment.overridden.push("consistency");
         self
     }
 
@@ -179,14 +186,11 @@ impl Builder {
     /// Validates the settings and builds the client, without connecting to anything.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if there is no address, an address or the cluster name is malformed, or the credentials cannot
-    /// be used.
-    pub fn build(self) -> Result<Client, Error> {
-        let is_given = !self.addresses.endpoints.is_empty() || !self.addresses.registries.is_empty();
-        let Addresses { endpoints, registries } = match self.fallback_addresses {
-            Some(fallback) if !is_given => fallback,
-            _ => self.addresses,
-        };
+    /// [`Error::Invalid`] if there is no address, a setting is malformed, the credentials cannot be used, or a
+    /// [context](Self::context) stands beside other addresses or credentials.
+    pub fn build(mut self) -> Result<Client, Error> {
+        self = self.complete_from_environment()?;
+        let Addresses { endpoints, registries } = self.addresses;
         // Addresses without a scheme get the scheme of the first endpoint, or else of the first registry. Use the
         // registry's scheme only if it is HTTPS, because a plaintext registry does not imply that the nodes use
         // plaintext too.

@@ -71,6 +71,8 @@ pub(crate) struct Settings {
     pub(crate) cluster: String,
     /// Whether the application has given `cluster`, so that the nodes must have that name.
     pub(crate) checks_cluster_name: bool,
+    /// The name of the context that has supplied the addresses and the credentials.
+    pub(crate) context: Option<String>,
     pub(crate) timeout: Duration,
     pub(crate) attempt_timeout: Duration,
     pub(crate) connect_timeout: Duration,
@@ -404,7 +406,7 @@ impl Client {
                     return Ok(response);
                 }
                 let status = response.status;
-                let error = response.into_error(request.is_write, ServerKind::Node);
+                let error = self.advise_new_login(response.into_error(request.is_write, ServerKind::Node));
                 if error.code() == Some(ErrorCode::TooStale) {
                     self.spawn_revision_reset_check(node);
                 }

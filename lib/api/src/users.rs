@@ -52,6 +52,9 @@ pub struct Identity {
     pub permissions: Vec<Permission>,
     /// Whether any client has used the ring.
     pub ring_used: bool,
+    /// The Unix time in seconds at which the token from `/login` or the profile expires, whichever is earlier.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires: Option<u64>,
 }
 
 /// A user.

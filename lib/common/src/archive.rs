@@ -7,6 +7,8 @@ use muster_api::quantity::Span;
 use muster_api::time::Time;
 use uuid::Uuid;
 
+use crate::settings::{Location, Text};
+
 /// The subcommands of `archive`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum ArchiveCommand {
@@ -17,7 +19,7 @@ pub enum ArchiveCommand {
     Status {
         /// The archive: s3://BUCKET/PATH or a directory. Without it, `muster` asks the running cluster for a summary
         #[arg(env = "MUSTER_ARCHIVE")]
-        url: Option<String>,
+        url: Option<Location>,
         /// When the archive counts as dead.
         #[command(flatten)]
         age: AgeFlags,
@@ -33,7 +35,7 @@ pub enum ArchiveCommand {
     Drop {
         /// The archive: s3://BUCKET/PATH or a directory
         #[arg(env = "MUSTER_ARCHIVE")]
-        url: String,
+        url: Location,
         /// The number or name of a timeline, from `muster archive status`; repeatable
         #[arg(long, required = true)]
         timeline: Vec<String>,
@@ -57,11 +59,11 @@ pub struct AgeFlags {
 pub struct LogFlags {
     /// The archive: s3://BUCKET/PATH or a directory
     #[arg(env = "MUSTER_ARCHIVE")]
-    pub url: String,
+    pub url: Location,
 
     /// Show only keys with this prefix
     #[arg(long)]
-    pub prefix: Option<String>,
+    pub prefix: Option<Text>,
 
     /// Show only changes from this time on, such as 2h or 2026-12-29T09:30:00Z
     #[arg(long, value_name = "TIME")]

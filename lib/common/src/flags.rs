@@ -1,17 +1,18 @@
-//! Flags from the command line, the environment and a TOML file.
+//! The flags of a program, which can also come from the environment and from a TOML file.
 //!
-//! Flags take precedence over the environment, the environment over the file, and the file over the defaults. An empty
-//! variable counts as unset. An empty list (`value_delimiter`) is an error, because it usually comes from an unset shell
-//! variable. [`settings`] has the grammar of the values.
+//! 1. clap parses the command line, and nothing else. A flag's `env` only declares the name of its variable.
+//! 2. [`Sources`] collects those flags, the variables and the file, and chooses the value of each setting.
+//! 3. The flag's own parser converts that value, and [its type](kind_of) decides how else it is checked.
 //!
-//! The values in the file are passed to clap as the flags' defaults, so clap itself applies this precedence.
+//! An empty list (`value_delimiter`) is an error, because it usually comes from an unset shell variable.
 
-mod values;
+mod kinds;
 
-use std::ffi::OsString;
+use std::any::TypeId;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::sync::OnceLock;
 
 use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -20,30 +21,57 @@ use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches};
 use muster_api::escape::{escape_control_chars, escape_message};
 use muster_api::settings::Switch;
 
-pub use self::values::warn_about_tolerated_mistakes;
-use crate::settings::{self, ConfigError, split_list};
+pub use self::kinds::{kind_of, typed};
+use crate::settings::{Kind, Layer, Role, Setting, Source, Sources, context, split_list};
 
 /// The removed flags that secured a server, with their variables. A server that ignored such a variable would run open.
 const REMOVED_FLAGS: [(&str, &str); 2] =
     [("keys-file", "MUSTER_KEYS_FILE"), ("registry-token", "MUSTER_REGISTRY_TOKEN")];
 
-/// The variable of the only flag of subcommands that the file may set. The client libraries read it from the same file.
-const CONSISTENCY: &str = "MUSTER_CONSISTENCY";
+/// The tolerated mistakes in this process's flags. They wait here because the logger needs the flags first.
+static WARNINGS: OnceLock<Vec<String>> = OnceLock::new();
+
+/// The flags of a program. It has a flag `--config`, whose file may set its other flags by their long names.
+pub trait Program: CommandFactory + FromArgMatches {
+    /// The kinds of the types that only this program's flags have.
+    const OWN_TYPES: &[(TypeId, Kind)] = &[];
+
+    /// Returns the kind of a key in the configuration file, or `None` if the file must not have it.
+    fn kind_of_key(command: &Command, key: &str) -> Option<Kind> {
+        let flag = command.get_arguments().find(|flag| flag.get_long() == Some(key) && key != "config")?;
+        Some(kind_of::<Self>(flag).unwrap_or(Kind::Name))
+    }
+
+    /// Whether the program chooses and checks this setting itself, from the [`Sources`].
+    fn resolves_itself(_key: &str) -> bool {
+        false
+    }
+
+    /// Returns who uses the names. It is called only if one of them looks wrong.
+    fn role(&self) -> Role {
+        Role::Observer
+    }
+}
 
 /// Parses the arguments (starting with the program's name), this process's environment, and the file that `--config`
 /// (or `MUSTER_CONFIG`) names.
 ///
-/// `T` must have an argument with the id `config` that holds a path. Keys of the file are the long names of the flags;
-/// `_` may stand for `-`, and a list repeats a repeatable flag.
-///
 /// # Errors
 /// After a usage error, such as an unknown key in the file, and for `--help` and `--version`. [`print_and_exit`]
 /// prints the message and exits with the right status.
-pub fn try_parse<T: CommandFactory + FromArgMatches>(
+pub fn try_parse<P: Program>(args: impl IntoIterator<Item = OsString>) -> Result<P, clap::Error> {
+    try_parse_with_sources(args).map(|(flags, _)| flags)
+}
+
+/// Like [`try_parse`], but also returns everything that the program was given.
+///
+/// # Errors
+/// As for [`try_parse`].
+pub fn try_parse_with_sources<P: Program>(
     args: impl IntoIterator<Item = OsString>,
-) -> Result<T, clap::Error> {
-    let matches = match_all_sources(T::command(), args)?;
-    T::from_arg_matches(&matches).map_err(|error| error.format(&mut T::command()))
+) -> Result<(P, Sources), clap::Error> {
+    let input = Input::collect::<P>(P::command(), args)?;
+    Ok((input.convert()?, input.sources))
 }
 
 /// Like [`try_parse`], for a node or a registry.
@@ -51,32 +79,165 @@ pub fn try_parse<T: CommandFactory + FromArgMatches>(
 /// # Errors
 /// Also if the arguments, the environment or the file still set a removed security flag, or if an unknown variable
 /// looks like a vital setting that the server lacks.
-pub fn try_parse_for_server<T: CommandFactory + FromArgMatches>(
-    args: impl IntoIterator<Item = OsString>,
-) -> Result<T, clap::Error> {
+pub fn try_parse_for_server<P: Program>(args: impl IntoIterator<Item = OsString>) -> Result<P, clap::Error> {
     // Declaring the removed flags lets clap find them in every spelling, also after a subcommand.
     let removed = REMOVED_FLAGS.map(|(long, variable)| {
         Arg::new(long).long(long).env(variable).action(ArgAction::Append).num_args(0..=1).global(true).hide(true)
     });
-    let matches = match_all_sources(T::command().args(removed), args)?;
-    for (long, variable) in REMOVED_FLAGS {
-        let setting = match matches.value_source(long) {
-            None => continue,
-            Some(ValueSource::EnvVariable) => variable.to_owned(),
-            Some(ValueSource::DefaultValue) => format!("`{long}` in the configuration file"),
-            Some(_) => format!("--{long}"),
-        };
+    let input = Input::collect::<P>(P::command().args(removed), args)?;
+    if let Some(Setting { label, .. }) = REMOVED_FLAGS.iter().find_map(|(long, _)| input.sources.first(long)) {
         let why = format!(
-            "{setting} is no longer supported, and nothing was started. Replace it with --secret on every node and \
+            "{label} is no longer supported, and nothing was started. Replace it with --secret on every node and \
              registry. `muster secret new` creates the file. With a secret, each client needs TLS and a user; see \
              docs/operations/secret.md"
         );
-        return Err(T::command().error(ErrorKind::UnknownArgument, why));
+        return Err(P::command().error(ErrorKind::UnknownArgument, why));
     }
-    if let Some(why) = crate::variables::explain_misspelled_vital_variable(&T::command(), &matches) {
-        return Err(T::command().error(ErrorKind::UnknownArgument, why));
+    let flags = input.convert()?;
+    let starts_server = input.matches.subcommand().is_none();
+    match crate::variables::explain_misspelled_vital_variable(&P::command(), &input.sources, starts_server) {
+        Some(why) => Err(P::command().error(ErrorKind::UnknownArgument, why)),
+        None => Ok(flags),
     }
-    T::from_arg_matches(&matches).map_err(|error| error.format(&mut T::command()))
+}
+
+/// Logs a warning about each value that looks like a mistake, but was accepted.
+pub fn warn_about_tolerated_mistakes() {
+    for warning in WARNINGS.get().into_iter().flatten() {
+        log::warn!("{warning}");
+    }
+}
+
+/// What a program was given.
+struct Input {
+    /// The program, as it declares its flags.
+    command: Command,
+    args: Vec<OsString>,
+    /// The command line alone.
+    matches: ArgMatches,
+    /// The arguments of the program, and of the subcommands that the command line selects.
+    declared: Vec<Arg>,
+    /// Each value on the command line, with its argument.
+    values: Vec<(Arg, Setting)>,
+    sources: Sources,
+}
+
+impl Input {
+    fn collect<P: Program>(
+        mut command: Command,
+        args: impl IntoIterator<Item = OsString>,
+    ) -> Result<Self, clap::Error> {
+        let args = normalize_list_flags(&mut command, args)?;
+        let matches = match without_variables(command.clone()).try_get_matches_from(&args) {
+            Ok(matches) => matches,
+            // The help names the variables.
+            Err(help) if help.kind() == ErrorKind::DisplayHelp => {
+                return Err(command.try_get_matches_from(&args).err().unwrap_or(help));
+            }
+            Err(error) => return Err(error),
+        };
+        let variables = |name: &str| std::env::var_os(name);
+        let mut sources = Sources { context_directory: context::find_directory(&variables), ..Sources::default() };
+        let (mut declared, mut values) = (Vec::new(), Vec::new());
+        let mut level = Some((&command, &matches));
+        while let Some((command, matches)) = level {
+            for arg in command.get_arguments() {
+                let (id, key) = (arg.get_id().as_str(), key_of(arg));
+                let label = if arg.is_positional() { format!("<{}>", id.to_uppercase()) } else { format!("--{key}") };
+                if matches.value_source(id) == Some(ValueSource::CommandLine) {
+                    let given = Vec::from_iter(matches.get_raw(id).into_iter().flatten().map(OsString::from));
+                    values.extend(given.iter().map(|value| (arg.clone(), Setting::of_flag(&label, value))));
+                    // An argument without a variable is no setting, even if it has the name of one.
+                    if arg.get_env().is_some() {
+                        sources.flags.insert(key.to_owned(), Setting::of_flag(label, given.join(OsStr::new(","))));
+                    }
+                }
+                if let Some(setting) = arg.get_env().and_then(|name| Setting::read_variable(name.to_str()?, &variables))
+                {
+                    sources.variables.insert(key.to_owned(), setting);
+                }
+                declared.push(arg.clone());
+            }
+            level = matches.subcommand().and_then(|(name, matches)| Some((command.find_subcommand(name)?, matches)));
+        }
+        let file = sources.read_file(|key| P::kind_of_key(&command, key));
+        file.map_err(|why| command.error(ErrorKind::ValueValidation, why))?;
+        Ok(Self { command, args, matches, declared, values, sources })
+    }
+
+    /// Fills in the program's flags, and checks them.
+    fn convert<P: Program>(&self) -> Result<P, clap::Error> {
+        let (mut in_effect, mut defaults) = (self.values.clone(), Layer::new());
+        for arg in self.declared.iter().filter(|arg| arg.get_env().is_some() && !P::resolves_itself(key_of(arg))) {
+            if let Some(setting) = self.sources.first(key_of(arg)).filter(|setting| setting.source != Source::Flag) {
+                parse_alone(self.command.get_name(), arg, setting)?;
+                defaults.insert(key_of(arg).to_owned(), setting.clone());
+                in_effect.push((arg.clone(), setting.clone()));
+            }
+        }
+        let matches = with_values(self.command.clone(), &defaults).try_get_matches_from(&self.args)?;
+        let flags = P::from_arg_matches(&matches).map_err(|error| error.format(&mut P::command()))?;
+
+        let mut warnings = Vec::new();
+        for (arg, setting) in in_effect {
+            let is_left_to_program = arg.get_env().is_some() && P::resolves_itself(key_of(&arg));
+            let Some(kind) = kind_of::<P>(&arg).filter(|_| !is_left_to_program) else { continue };
+            if setting.check(kind, Role::NewNode) != Ok(None) {
+                let checked = setting.check(kind, flags.role());
+                warnings.extend(checked.map_err(|why| P::command().error(ErrorKind::ValueValidation, why))?);
+            }
+        }
+        WARNINGS.get_or_init(|| warnings);
+        Ok(flags)
+    }
+}
+
+/// Returns the name of an argument among the settings.
+fn key_of(arg: &Arg) -> &str {
+    arg.get_long().unwrap_or(arg.get_id().as_str())
+}
+
+/// Keeps clap from reading variables, and from demanding an argument that a variable may still supply.
+fn without_variables(command: Command) -> Command {
+    let without = |arg: Arg| if arg.get_env().is_some() { arg.env(Resettable::Reset).required(false) } else { arg };
+    command.mut_args(without).mut_subcommands(without_variables)
+}
+
+/// Gives clap the chosen `values` of the settings that the command line lacks, so that it can fill in the struct.
+fn with_values(command: Command, values: &Layer) -> Command {
+    let complete = |arg: Arg| match values.get(key_of(&arg)).filter(|_| arg.get_env().is_some()) {
+        Some(setting) => with_value(arg, setting),
+        None => arg.env(Resettable::Reset),
+    };
+    command.mut_args(complete).mut_subcommands(|subcommand| with_values(subcommand, values))
+}
+
+fn with_value(arg: Arg, setting: &Setting) -> Arg {
+    let arg = arg.env(Resettable::Reset).required(false);
+    if matches!(arg.get_action(), ArgAction::SetTrue) {
+        arg.value_parser(|text: &str| text.parse().map(|Switch(is_on)| is_on)).default_value(setting.value.clone())
+    } else if arg.get_value_delimiter().is_some() {
+        arg.default_values(Vec::from_iter(split_list(&setting.value.to_string_lossy()).map(str::to_owned)))
+    } else {
+        arg.default_value(setting.value.clone())
+    }
+}
+
+/// Runs a flag's parser on the value of a variable or of the file. clap's error names only the flag, which the user has
+/// not typed, so this adds the source.
+fn parse_alone(program: &str, arg: &Arg, setting: &Setting) -> Result<(), clap::Error> {
+    let alone = Arg::new(arg.get_id().clone())
+        .long(key_of(arg).to_owned())
+        .action(arg.get_action().clone())
+        .value_delimiter(arg.get_value_delimiter())
+        .value_parser(arg.get_value_parser().clone());
+    let alone = arg.get_value_names().into_iter().flatten().cloned().fold(alone, Arg::value_name);
+    let command = Command::new(program.to_owned()).arg(with_value(alone, setting));
+    command.try_get_matches_from([program]).map(drop).map_err(|mut error| {
+        let tip = format!("this value is set in {}", setting.label);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        error
+    })
 }
 
 /// Like [`clap::Error::exit`], but escapes the control characters of what the user has typed.
@@ -105,67 +266,9 @@ fn escape_error(error: &mut clap::Error) -> Option<String> {
     (escaped != original).then_some(escaped)
 }
 
-/// Names the variable or the file that has an invalid value. clap names only the flag, which the user has not typed.
-fn add_source_of_value(mut error: clap::Error, command: &Command, file: Option<&Path>) -> clap::Error {
-    let (Some(ContextValue::String(usage)), Some(ContextValue::String(value))) =
-        (error.get(ContextKind::InvalidArg), error.get(ContextKind::InvalidValue))
-    else {
-        return error;
-    };
-    let long = usage.trim_start_matches('-').split([' ', '[', '=']).next();
-    let mut args = command.get_arguments().chain(command.get_subcommands().flat_map(Command::get_arguments));
-    let Some(arg) = args.find(|arg| arg.get_long() == long) else { return error };
-    let has_value = |text: &str| text == value || split_list(text).any(|item| item == value);
-    let source = match (arg.get_env(), file) {
-        (Some(name), _) if read_env_var_for_flag(arg).is_some_and(|text| has_value(&text.to_string_lossy())) => {
-            name.display().to_string()
-        }
-        (_, Some(path)) if arg.get_default_values().iter().any(|text| has_value(&text.to_string_lossy())) => {
-            format!("the configuration file {path:?}")
-        }
-        _ => return error,
-    };
-    let tip = format!("this value is set in {source}");
-    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    error
-}
-
-fn match_all_sources(
-    mut command: Command,
-    args: impl IntoIterator<Item = OsString>,
-) -> Result<ArgMatches, clap::Error> {
-    let args = normalize_list_flags(&mut command, args)?;
-    let file = find_config_path(&command, &args);
-    if let Some((path, source)) = &file {
-        command = with_defaults_from_file(command, path, *source)?;
-    }
-    let matches = with_list_defaults_from_env(with_grammar(command.clone()))
-        .try_get_matches_from(args)
-        .map_err(|error| add_source_of_value(error, &command, file.as_ref().map(|(path, _)| path.as_path())))?;
-    values::check_all(&command, &matches).map_err(|why| command.error(ErrorKind::ValueValidation, why))?;
-    Ok(matches)
-}
-
 /// Parses a nonzero count, with a clearer error message than the standard library's.
 pub fn parse_positive_count<T: FromStr>(text: &str) -> Result<T, String> {
     text.parse().map_err(|_| "must be a positive integer".to_owned())
-}
-
-/// Makes clap ignore empty variables, and read all spellings of a switch.
-fn with_grammar(command: Command) -> Command {
-    command
-        .mut_args(|arg| if read_env_var_for_flag(&arg).is_none() { arg.env(Resettable::Reset) } else { arg })
-        .mut_args(|arg| match arg.get_action() {
-            ArgAction::SetTrue => arg.value_parser(|text: &str| text.parse().map(|Switch(is_on)| is_on)),
-            _ => arg,
-        })
-        .mut_subcommands(with_grammar)
-}
-
-/// Treats an empty variable as unset, because Docker Compose expands `MUSTER_JOIN=${JOIN}` to an empty value when `JOIN`
-/// is not set.
-fn read_env_var_for_flag(arg: &Arg) -> Option<OsString> {
-    std::env::var_os(arg.get_env()?).filter(|value| !value.to_string_lossy().trim().is_empty())
 }
 
 /// Normalizes `--join "a, b,"` to `--join=a,b`, and rejects an empty list.
@@ -210,63 +313,10 @@ fn normalize_list_flags(
     Ok(normalized)
 }
 
-/// For each list flag whose environment variable is set, makes the variable's value the flag's default, overriding the
-/// configuration file. The list is split here because clap would not trim spaces or drop empty values.
-fn with_list_defaults_from_env(command: Command) -> Command {
-    command.mut_args(|arg| match read_env_var_for_flag(&arg) {
-        Some(list) if arg.get_value_delimiter().is_some() => {
-            let list: Vec<String> = split_list(&list.to_string_lossy()).map(str::to_owned).collect();
-            arg.env(Resettable::Reset).default_values(list)
-        }
-        _ => arg,
-    })
-}
-
-/// Finds the configuration file with a lenient first parse, so that the file's values can become the defaults of the
-/// real parse.
-fn find_config_path(command: &Command, args: &[OsString]) -> Option<(PathBuf, ValueSource)> {
-    let lenient = with_grammar(command.clone()).ignore_errors(true).disable_help_flag(true).disable_version_flag(true);
-    // Ignore all other environment variables, because an invalid value would stop the parse before `MUSTER_CONFIG` is
-    // read.
-    let lenient = lenient.mut_args(|arg| if arg.get_id() == "config" { arg } else { arg.env(Resettable::Reset) });
-    let matches = lenient.try_get_matches_from(args).ok()?;
-    let path = matches.try_get_one::<PathBuf>("config").ok().flatten().cloned()?;
-    Some((path, matches.value_source("config")?))
-}
-
-fn with_defaults_from_file(mut command: Command, path: &Path, source: ValueSource) -> Result<Command, clap::Error> {
-    let is_own = |arg: &Arg, key: &str| arg.get_long() == Some(key) && key != "config";
-    let is_shared = |arg: &Arg, key: &str| is_own(arg, key) && arg.get_env().is_some_and(|name| name == CONSISTENCY);
-    let kind_of = |key: &str| {
-        let own = command.get_arguments().filter(|arg| is_own(arg, key));
-        let shared = command.get_subcommands().flat_map(Command::get_arguments).filter(|arg| is_shared(arg, key));
-        own.chain(shared).next().map(values::kind_of)
-    };
-    let settings = settings::read_config_file(path, kind_of).map_err(|error| {
-        // If the path came from `MUSTER_CONFIG`, the file may be meant for another program, such as the main process
-        // of a container.
-        let hint = match (&error, source) {
-            (ConfigError::UnknownKey(_), ValueSource::EnvVariable) => {
-                "; if the file is meant for another program, add --config /dev/null"
-            }
-            _ => "",
-        };
-        command.error(ErrorKind::ValueValidation, format!("configuration file {path:?}: {error}{hint}"))
-    })?;
-    for (key, value) in settings {
-        let with_default = |arg: Arg| match arg.get_value_delimiter() {
-            Some(_) => arg.default_values(split_list(&value).map(str::to_owned)).required(false),
-            None => arg.default_value(&value).required(false),
-        };
-        command = command.mut_args(|arg| if is_own(&arg, &key) { with_default(arg) } else { arg }).mut_subcommands(
-            |subcommand| subcommand.mut_args(|arg| if is_shared(&arg, &key) { with_default(arg) } else { arg }),
-        );
-    }
-    Ok(command)
-}
-
 #[cfg(test)]
 mod tests {
+    use std::path::PathBuf;
+
     use clap::Parser;
 
     use super::*;
@@ -276,14 +326,16 @@ mod tests {
     struct Probe {
         #[arg(long, env = "MUSTER_TEST_FLAGS_CONFIG")]
         config: Option<PathBuf>,
-        #[arg(long, default_value = "default")]
+        #[arg(long, env = "MUSTER_TEST_FLAGS_NAME", default_value = "default")]
         name: String,
-        #[arg(long, short, value_delimiter = ',')]
+        #[arg(long, short, env = "MUSTER_TEST_FLAGS_JOIN", value_delimiter = ',')]
         join: Vec<String>,
-        #[arg(long, value_name = "N")]
+        #[arg(long, env = "MUSTER_TEST_FLAGS_COUNT")]
         count: Option<u8>,
         words: Vec<String>,
     }
+
+    impl Program for Probe {}
 
     fn file(text: &str) -> tempfile::NamedTempFile {
         let mut file = tempfile::NamedTempFile::new().unwrap();

@@ -1,9 +1,11 @@
 //! Finds the `MUSTER_*` variables that a server does not know. A misspelled variable would otherwise be ignored without a word.
 
-use clap::{ArgMatches, Command};
+use clap::Command;
+
+use crate::settings::Sources;
 
 /// The variables of the command line and the libraries, without `MUSTER_`. They often share an environment with a server.
-pub const CLIENT_VARIABLES: &str = "ARCHIVE BASE_PORT CA CERT CERT_KEY CLUSTER CONNECTIONS CONSISTENCY DATA_DIR DIR DURATION \
+pub const CLIENT_VARIABLES: &str = "ARCHIVE BASE_PORT CA CERT CERT_KEY CLUSTER CONNECTIONS CONSISTENCY CONTEXT DATA_DIR DIR DURATION \
     ENDPOINT KEYS LOCK_KEY LOCK_TOKEN MIX NODES NO_DISCOVERY OUTPUT PASSWORD PASSWORD_FILE PROFILE_DIR REGISTRY_ADDRESS REGISTRY_PORT \
     RENDER_DIR SECURE SPREAD TIMEOUT TOKEN TOKEN_FILE USER VALUE_SIZE WATCH_EXPIRED WATCH_KEY WATCH_REVISION WATCH_TYPE";
 
@@ -11,10 +13,10 @@ pub const CLIENT_VARIABLES: &str = "ARCHIVE BASE_PORT CA CERT CERT_KEY CLUSTER C
 /// such a variable harmless, and what the server would lack. The first flag is probably the intended one.
 const VITAL_SETTINGS: [(&str, &[&str], &str); 6] = [
     ("MUSTER_SECRET", &["secret"], "a secret"),
-    ("MUSTER_TLS_CLIENT", &["tls_client_ca", "secret"], "checking the certificates of clients"),
-    ("MUSTER_TLS", &["tls_cert", "secret"], "TLS"),
-    ("MUSTER_REGISTRY", &["registry_address", "join"], "its cluster"),
-    ("MUSTER_JOIN", &["join", "registry_address"], "its cluster"),
+    ("MUSTER_TLS_CLIENT", &["tls-client-ca", "secret"], "checking the certificates of clients"),
+    ("MUSTER_TLS", &["tls-cert", "secret"], "TLS"),
+    ("MUSTER_REGISTRY", &["registry-address", "join"], "its cluster"),
+    ("MUSTER_JOIN", &["join", "registry-address"], "its cluster"),
     ("MUSTER_ARCHIVE", &["archive"], "an archive"),
 ];
 
@@ -27,14 +29,18 @@ pub fn warn_about_unknown_variables(server: &Command) {
 }
 
 /// Says why the server must not start, if an unknown variable looks like a vital setting that it lacks.
-pub(crate) fn explain_misspelled_vital_variable(server: &Command, given: &ArgMatches) -> Option<String> {
+pub(crate) fn explain_misspelled_vital_variable(
+    server: &Command,
+    given: &Sources,
+    starts_server: bool,
+) -> Option<String> {
     let unknown = find_unknown_variables(server);
     // Subcommands start no server, so only the first entry applies: a restore records whether it had a secret.
-    let settings = &VITAL_SETTINGS[..if given.subcommand().is_some() { 1 } else { VITAL_SETTINGS.len() }];
+    let settings = &VITAL_SETTINGS[..if starts_server { VITAL_SETTINGS.len() } else { 1 }];
     settings.iter().find_map(|(beginning, flags, lack)| {
         let name = unknown.iter().find(|name| name.starts_with(beginning))?;
-        let intended = server.get_arguments().find(|flag| flag.get_id() == flags[0])?.get_env()?.display();
-        let is_harmless = flags.iter().any(|flag| given.try_contains_id(flag).unwrap_or(false));
+        let intended = server.get_arguments().find(|flag| flag.get_long() == Some(flags[0]))?.get_env()?.display();
+        let is_harmless = flags.iter().any(|flag| given.first(flag).is_some());
         (!is_harmless).then(|| {
             format!("unknown variable {name}, so this server would run without {lack}. Set {intended}, or unset {name}")
         })

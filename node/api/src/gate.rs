@@ -157,6 +157,11 @@ impl Caller {
         })
     }
 
+    /// Returns the Unix time at which the token from `/login` or the profile expires, whichever is earlier.
+    pub(super) fn expiry(&self) -> Option<Duration> {
+        self.login.as_ref().and_then(Login::token_expiry).into_iter().chain(self.profile_expiry).min()
+    }
+
     /// Returns the denial for the moment when [`AuthGate::login_time_left`] is zero.
     pub(super) fn expiry_denial(&self) -> Denial {
         match (self.login.as_ref().and_then(Login::token_expiry), self.profile_expiry) {
@@ -383,8 +388,7 @@ impl AuthGate {
 
     /// Returns how long the caller's profile and token from `/login` stay valid, or `None` if it has neither.
     pub(super) fn login_time_left(&self, caller: &Caller) -> Option<Duration> {
-        let token_expiry = caller.login.as_ref().and_then(Login::token_expiry).filter(|_| self.is_auth_enabled());
-        let expiry = token_expiry.into_iter().chain(caller.profile_expiry).min()?;
+        let expiry = if self.is_auth_enabled() { caller.expiry() } else { caller.profile_expiry }?;
         Some(expiry.saturating_sub(self.keyspace.clock().now()))
     }
 

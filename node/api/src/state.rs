@@ -172,7 +172,7 @@ impl AppState {
             metrics: Metrics::new(),
             activity: ActivityRecorder::default(),
             slow_request: flags.slow_request.0,
-            cluster_reports: ClusterReportCache::new(flags.cluster.clone()),
+            cluster_reports: ClusterReportCache::new(flags.cluster.to_string()),
             kv_scan_permits: FairSemaphore::new(MAX_CONCURRENT_SUMMARY_SCANS),
             ring_scan_permits: FairSemaphore::new(MAX_CONCURRENT_SUMMARY_SCANS),
             stopping: AtomicBool::new(false),

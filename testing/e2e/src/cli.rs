@@ -33,6 +33,13 @@ pub async fn muster_reading(args: &[&str], input: &[u8]) -> CommandOutput {
     run("muster", args, input).await
 }
 
+/// Runs `muster` with these variables and this standard input.
+pub async fn muster_in(variables: &[(&str, &str)], args: &[&str], input: &[u8]) -> CommandOutput {
+    let mut command = Command::new("env");
+    command.args(variables.iter().map(|(name, value)| format!("{name}={value}"))).arg(binaries::program("muster"));
+    finish(command, "muster", args, input).await
+}
+
 /// Runs `muster` in the network namespace of a simulated machine (see [`Net`](crate::netns::Net)).
 pub async fn muster_on(namespace: &str, args: &[&str]) -> CommandOutput {
     let mut command = Command::new("ip");

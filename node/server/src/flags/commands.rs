@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use muster_api::quantity::Span;
 use muster_common::archive::{AgeFlags, ArchiveCommand, PointFlags, PurposeFlags};
+use muster_common::settings::Location;
 use uuid::Uuid;
 
 /// Commands for the data directory of a stopped node, and for archives.
@@ -103,7 +104,7 @@ pub struct Restore {
 #[derive(Args, Debug, Clone)]
 pub struct Verify {
     /// The archive (s3://BUCKET/PATH or a directory), or the snapshot
-    pub(crate) url: String,
+    pub(crate) url: Location,
 
     /// The point to restore.
     #[command(flatten)]

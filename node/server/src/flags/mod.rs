@@ -8,6 +8,7 @@ mod commands;
 mod listen;
 mod value;
 
+use std::any::TypeId;
 use std::ffi::OsString;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -22,9 +23,11 @@ pub(crate) use listen::DataFacts;
 use listen::ListenAddress;
 pub use listen::UnresolvedAddress;
 use muster_api::quantity::{Size, Span};
-use muster_common::flags::parse_positive_count;
+use muster_common::flags::{Program, parse_positive_count, typed};
 use muster_common::logging::LogFormat;
+use muster_common::settings::{ClusterName, Kind, Role};
 use muster_listener::{AllowedNetworks, TlsFlags};
+use muster_store::datadir::state::DirState;
 use muster_store::memory;
 use muster_store::model::settings;
 
@@ -191,9 +194,9 @@ pub struct Flags {
     /// A node never joins a cluster with a different name. `muster` by default, because most networks have only one
     /// cluster.
     #[arg(long, env = "MUSTER_CLUSTER", value_name = "NAME", default_value = "muster",
-          value_parser = value::parse_name)]
+          value_parser = |text: &str| value::parse_name(text).map(ClusterName))]
     #[arg(help_heading = "Cluster")]
-    pub cluster: String,
+    pub cluster: ClusterName,
 
     /// Failure domain of this node, such as its rack or data center.
     ///
@@ -401,6 +404,17 @@ fn expand_registry_alias(arg: OsString) -> OsString {
     }
 }
 
+impl Program for Flags {
+    const OWN_TYPES: &[(TypeId, Kind)] = &[typed::<ListenAddress>(Kind::Name), typed::<ArchiveLocation>(Kind::Path)];
+
+    fn role(&self) -> Role {
+        // A command joins no cluster. A directory that cannot be read gets a better error when the node opens it.
+        let is_new =
+            matches!(DirState::inspect(&self.data_dir), Ok(DirState::Empty | DirState::Foreign | DirState::Unjoined));
+        if is_new && self.command.is_none() { Role::NewNode } else { Role::Member }
+    }
+}
+
 impl Flags {
     /// The number of nodes that a new cluster waits for: `--bootstrap-expect`, or 1.
     pub(crate) fn expected_nodes(&self) -> u32 {
@@ -463,7 +477,7 @@ mod tests {
     #[test]
     fn the_defaults_are_the_documented_ones() {
         let flags = run(&[]).unwrap();
-        assert_eq!(flags.cluster, "muster");
+        assert_eq!(&*flags.cluster, "muster");
         assert_eq!(flags.data_dir, PathBuf::from("./muster-data"));
         assert_eq!((flags.voters.get(), flags.bootstrap_expect, flags.priority), (5, None, 0));
         assert_eq!(flags.replace_after.to_string(), "5m");
@@ -542,7 +556,7 @@ mod tests {
                 "path" => flags.data_dir.display().to_string(),
                 "archive" => flags.archive.location.unwrap().to_string(),
                 "name" => flags.zone.unwrap(),
-                "cluster" => flags.cluster,
+                "cluster" => flags.cluster.0,
                 _ => flags.registry_address.join(" "),
             })
         });

@@ -466,7 +466,7 @@ impl<P: ClientPort> Supervisor<P> {
         let registration = Registration {
             created: None,
             name: flags.name.clone(),
-            cluster: flags.cluster.clone(),
+            cluster: flags.cluster.to_string(),
             http: flags.advertised_http_address(http_at.port()).unwrap_or_else(|| http_at.to_string()),
             peer: peer_at.to_string(),
             cluster_id: storage.cluster_id(),
@@ -532,8 +532,8 @@ fn check_flags(flags: &Flags, mode: &Mode, identity: &Identity) -> Result<(), St
     let has_seeds = !flags.registry_address.is_empty() || !flags.join.is_empty();
     match (mode, flags.bootstrap_expect) {
         (Mode::Member | Mode::Isolated, _) => {
-            let Some(name) = identity.cluster_name().filter(|name| *name != flags.cluster) else { return Ok(()) };
-            let (dir, requested) = (flags.data_dir.clone(), flags.cluster.clone());
+            let Some(name) = identity.cluster_name().filter(|name| *name != &*flags.cluster) else { return Ok(()) };
+            let (dir, requested) = (flags.data_dir.clone(), flags.cluster.to_string());
             Err(StartError::ClusterName { dir, stored: name.to_owned(), requested })
         }
         (Mode::New | Mode::Restored(_), Some(nodes)) if nodes.get() > 1 && !has_seeds => {

@@ -97,7 +97,7 @@ impl Gossip {
         };
         let id = context.with_identity(|identity| identity.id()).await;
         let stamps = TimestampFile::new(flags.data_dir.join(INCARNATION));
-        let config = swim::Config::lan(&flags.cluster);
+        let config = swim::Config::lan(&flags.cluster.0);
         let mut options = Options::new(config, id, SocketAddr::new(host, peer_at.port()), stamps);
         options.metadata = own.encode();
         options.filter = Some(|own, other| {

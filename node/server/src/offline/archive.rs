@@ -253,7 +253,7 @@ async fn print_log(catalog: &Catalog, filter: &LogFlags, as_json: bool, flags: &
     if filter.until.is_some_and(|until| until.second(now) < since) {
         return Err(ArchiveError::local("--until is before --since"));
     }
-    let keys = Keys::Prefix(filter.prefix.clone().unwrap_or_default().into());
+    let keys = Keys::Prefix(filter.prefix.clone().unwrap_or_default().0.into());
     let dir = create_temp_dir()?;
     let options = ReplayOptions { dir: dir.path().into(), cache_bytes: flags.cache_size.0, shows_progress: true };
     let mut printer = ChangePrinter {

@@ -67,6 +67,7 @@ async fn run_in(directory: TestDir, text: &str, endpoint: &str, variables: &[(&s
         .env_remove("MUSTER_USER")
         .envs(variables.iter().copied())
         .env("MUSTER_NO_DISCOVERY", "true")
+        .env("XDG_CONFIG_HOME", directory.path().join("config"))
         .current_dir(&directory)
         .output()
         .await
@@ -114,6 +115,18 @@ async fn backup() {
 #[ignore = "needs Linux, curl and the ports 8150 and 8151"]
 async fn secret() {
     run("secret", "").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux and the ports 8340 to 8345"]
+async fn contexts() {
+    let start = r#"```console
+$ muster up --secure --base-port 8340 --registry-port 0 > up.log 2>&1 &
+$ while kill -0 $! && ! grep -qs 'Ready after' up.log; do sleep 0.1; done
+```
+"#;
+    let page = read_page("guide/contexts", "").replace("127.0.0.1:805", "127.0.0.1:834");
+    run_text(&format!("{start}{page}"), "127.0.0.1:8340", &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -52,9 +52,18 @@ enum Command {
 
 impl Archive {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
+        // An exported archive may belong to another cluster than the one that this command names.
+        let exported = connect.settings().sources().first("url").filter(|url| !url.source.is_explicit());
+        let rivals = exported.zip(connect.explicit_cluster());
         match self.command {
-            Command::Offline(ArchiveCommand::Status { url: None, age }) => {
+            Command::Offline(ArchiveCommand::Status { url, age }) if url.is_none() || rivals.is_some() => {
                 print_leaders_summary(connect, age, format).await
+            }
+            Command::Offline(_) if let Some((archive, cluster)) = rivals => {
+                let (archive, cluster) = (&archive.label, &cluster.label);
+                let why =
+                    format!("{archive} may belong to another cluster than {cluster}; give the archive as an argument");
+                Err(Failure::new(Status::Usage, why))
             }
             Command::Offline(command) => {
                 let json = (format == Format::Json).then_some("--json");

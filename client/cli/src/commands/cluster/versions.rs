@@ -79,7 +79,7 @@ impl KeepVersions {
         if after < before && !self.yes {
             let what = if after == 0 { "all kept versions".to_owned() } else { format!("all but the last {after}") };
             let question = format!("Keys under {prefix:?} keep {before} versions now. Permanently forget {what}?");
-            confirm::ask(&question, "no rule was changed")?;
+            confirm::ask(&client, &question, "no rule was changed").await?;
         }
         let request = RuleRequest { prefix: prefix.clone(), versions, all: self.all };
         let client = connect.build_client_with_timeout(connect.timeout_or(RULE_TIMEOUT))?;

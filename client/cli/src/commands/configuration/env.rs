@@ -17,7 +17,7 @@ use crate::failure::{Failure, Status};
 use crate::output;
 
 /// The variables that hold credentials, or name a file that may hold them.
-const CREDENTIALS: [&str; 10] = [
+const CREDENTIALS: [&str; 11] = [
     "MUSTER_USER",
     "MUSTER_PASSWORD",
     "MUSTER_PASSWORD_FILE",
@@ -28,6 +28,7 @@ const CREDENTIALS: [&str; 10] = [
     "MUSTER_CERT",
     "MUSTER_CERT_KEY",
     "MUSTER_CONFIG",
+    "MUSTER_CONTEXT",
 ];
 /// Linux starts no program with a longer `NAME=VALUE`.
 const MAX_VARIABLE_BYTES: usize = (128 << 10) - 1;

@@ -4,6 +4,7 @@ use clap::Args;
 use muster_client::Client;
 use muster_client::api::versions::{self, InvalidMessage, Rules};
 use muster_client::api::{ErrorCode, Key};
+use muster_common::settings::Text;
 
 use crate::failure::{Failure, Status};
 use crate::output;
@@ -15,7 +16,7 @@ const SUGGESTED_VERSIONS: u32 = 20;
 pub(crate) struct MessageArg {
     /// Why you make this change, in up to 200 bytes. The history shows it for keys that have kept versions
     #[arg(long, short, value_name = "TEXT", value_parser = parse_message)]
-    message: Option<String>,
+    message: Option<Text>,
 }
 
 /// The keys that a command writes.
@@ -93,6 +94,6 @@ pub(crate) fn upgrade_pending(feature: &str) -> Failure {
     Failure::new(Status::Failed, message)
 }
 
-fn parse_message(text: &str) -> Result<String, InvalidMessage> {
-    versions::check_message(text).map(|()| text.to_owned())
+fn parse_message(text: &str) -> Result<Text, InvalidMessage> {
+    versions::check_message(text).map(|()| Text(text.to_owned()))
 }

@@ -9,6 +9,7 @@ use muster_client::Client;
 use muster_client::api::Key;
 use muster_client::api::lease::LeaseId;
 use muster_client::api::quantity::Span;
+use muster_common::settings::Text;
 use muster_common::text;
 use uuid::Uuid;
 
@@ -67,7 +68,7 @@ pub(crate) struct Put {
 
     /// The value's media type, such as application/json. Readers receive it as the Content-Type
     #[arg(long, value_name = "TYPE")]
-    content_type: Option<String>,
+    content_type: Option<Text>,
 
     #[command(flatten)]
     message: MessageArg,
@@ -103,7 +104,7 @@ impl Put {
             put = put.lease(lease);
         }
         if let Some(content_type) = self.content_type {
-            put = put.content_type(content_type);
+            put = put.content_type(content_type.0);
         }
         let done = put.await?;
         match format {

@@ -10,6 +10,7 @@ use muster_client::api::kv::{Value, text_or_base64};
 use muster_client::api::quantity::Span;
 use muster_client::api::ring::{KeyOwners, Ring as Layout, RingNode};
 use muster_client::{Client, RingClient, RingConsistency, RingContext, RingEntry, RingWrite};
+use muster_common::settings::{Text, context};
 use muster_doctor::views;
 use muster_doctor::words::describe_tombstones;
 use serde::Serialize;
@@ -96,7 +97,7 @@ struct Put {
 
     /// The value's media type, such as application/json. Readers receive it as the Content-Type
     #[arg(long, value_name = "TYPE")]
-    content_type: Option<String>,
+    content_type: Option<Text>,
 
     /// Let the value expire this long after the write, such as 30m
     #[arg(long, value_name = "DURATION")]
@@ -140,8 +141,14 @@ struct List {
 #[derive(Debug, Args)]
 struct WriteOptions {
     /// Replace only the values that were read with this context; `none` replaces nothing. Without it, all are replaced
-    #[arg(long)]
+    ///
+    /// To use a context of `muster login` too, put its --context before `ring`.
+    #[arg(long, value_parser = parse_context)]
     context: Option<RingContext>,
+
+    /// Has the id of the global `--context`, so that clap does not add a second flag of that name to these commands.
+    #[arg(long, hide = true)]
+    saved_context: Option<String>,
 
     /// How many owners of the key must have the write on disk: one, quorum (a majority), all, or a number
     #[arg(long, value_name = "OWNERS", default_value = "quorum", value_parser = parse_consistency)]
@@ -168,7 +175,7 @@ impl Ring {
             Action::Put(Put { key, value, content_type, ttl, options }) => {
                 let mut write = ring.put(&key, put::read_value_from_arg_or_stdin(value, "muster ring put")?);
                 if let Some(content_type) = content_type {
-                    write = write.content_type(content_type);
+                    write = write.content_type(content_type.0);
                 }
                 if let Some(Span(ttl)) = ttl {
                     write = write.ttl(ttl);
@@ -491,6 +498,17 @@ fn print_siblings(entries: &[RingEntry], format: Format) -> io::Result<()> {
             }
         }
     }
+}
+
+/// Refuses the name of a saved context, because the write would go to whichever cluster the environment names.
+fn parse_context(text: &str) -> Result<RingContext, String> {
+    let directory = context::find_directory(&|name| std::env::var_os(name));
+    let parsed: RingContext = text.parse().map_err(|error| format!("{error}"))?;
+    if parsed != RingContext::empty() && context::find_file(directory.as_deref(), text).is_ok_and(|file| file.exists())
+    {
+        return Err(format!("here, this flag takes the context of a read; write `muster --context {text} ring ...`"));
+    }
+    Ok(parsed)
 }
 
 impl WriteOptions {

@@ -9,7 +9,7 @@ use muster_common::text;
 
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
-use crate::output;
+use crate::{confirm, output};
 
 /// Sets the password of the user `name`, or else of the caller. Returns a description of what was done.
 pub(super) async fn change(
@@ -46,7 +46,7 @@ async fn change_own(
         return Err(Failure::new(Status::Failed, why));
     }
     if !is_confirmed {
-        ask_for_confirmation(name)?;
+        ask_for_confirmation(client, name).await?;
     }
     let current = match connect.load_credentials()?.login {
         Some(Login::Password(_, password)) => password,
@@ -60,7 +60,7 @@ async fn change_own(
     Ok(format!("{name} has a new password; all earlier profiles and tokens are revoked"))
 }
 
-fn ask_for_confirmation(name: &str) -> Result<(), Failure> {
+async fn ask_for_confirmation(client: &Client, name: &str) -> Result<(), Failure> {
     let warning = format!(
         "A new password revokes all profiles and tokens of {name}. Only a holder of the cluster's secret can write a new \
          profile."
@@ -72,12 +72,7 @@ fn ask_for_confirmation(name: &str) -> Result<(), Failure> {
             format!("nothing was changed; without a terminal, add --yes\n{warning}"),
         ));
     }
-    output::print_to_stderr(&format!("{warning}\nChange the password? Type yes or no."));
-    let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(Failure::new(Status::Failed, "nothing was changed")),
-    }
+    confirm::ask(client, &format!("{warning}\nChange the password?"), "nothing was changed").await
 }
 
 /// Reads a new password from the terminal, or from the first line of standard input.

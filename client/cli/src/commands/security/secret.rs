@@ -64,8 +64,8 @@ enum SecretCommand {
     /// Do not import it into a browser or the system's trust store, because it can sign a certificate for any website.
     /// `muster dashboard` opens the dashboard without it.
     Ca {
-        #[arg(env = "MUSTER_SECRET")]
-        file: PathBuf,
+        /// The secret [default: the value of --secret]
+        file: Option<PathBuf>,
     },
 }
 
@@ -82,6 +82,8 @@ impl Secret {
                 rotate_secret(&file, force, &connect.with_secret(file.clone())).await
             }
             SecretCommand::Ca { file } => {
+                let missing = || Failure::new(Status::Usage, "name the secret, as in `muster secret ca FILE`");
+                let file = file.or_else(|| connect.secret().map(Path::to_owned)).ok_or_else(missing)?;
                 Ok(output::print_bytes(ca_bundle_pem(&read_secret_file(&file)?.current()).as_bytes())?)
             }
         }

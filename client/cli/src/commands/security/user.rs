@@ -283,7 +283,7 @@ fn parse_profile_ttl(text: &str) -> Result<Duration, String> {
 
 /// Parses the name of a new user or role. The other commands take any name, because such a name may exist already.
 pub(super) fn parse_new_name(name: &str) -> Result<String, String> {
-    match Kind::Name.find_mistake(name, Source::Flag) {
+    match Kind::Name.find_mistake(name, &Source::Flag) {
         Some(mistake) => Err(mistake.to_string()),
         None => Ok(name.to_owned()),
     }

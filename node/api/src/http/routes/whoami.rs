@@ -34,6 +34,7 @@ pub(super) async fn get_identity(app: &AppState, request: &HttpRequest) -> Resul
         roles,
         // The first request for the ring creates its layout.
         ring_used: app.ring.layout().version > 0,
+        expires: caller.expiry().map(|expiry| expiry.as_secs()),
     };
     Ok(response::charge_to_memory_budget(response::ok_json(&identity), request, &app.response_budget)?)
 }

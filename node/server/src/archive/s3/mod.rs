@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
-use muster_common::settings::{Source, trim_credential};
+use muster_common::settings::{Kind, Mistake, Role, Setting, Source, trim_credential};
 use muster_common::tls;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::client::HttpError;
@@ -52,15 +52,34 @@ pub(super) fn connect(bucket: &str, path: &str) -> Result<Arc<dyn ObjectStore>, 
     Ok(Arc::new(PrefixStore::new(store, path)))
 }
 
+/// Applies the grammar of settings. A stray quote would otherwise reach the signature, and only cause a denial.
+fn check_variable(name: &str, value: &str) -> Result<(), String> {
+    let setting = Setting::of_variable(name, value.into());
+    let kind = match name.trim_start_matches("AWS_") {
+        "ACCESS_KEY_ID" | "REGION" | "DEFAULT_REGION" | "ROLE_ARN" | "ROLE_SESSION_NAME" => Kind::Name,
+        "ENDPOINT" | "ENDPOINT_URL" | "ENDPOINT_URL_S3" | "ENDPOINT_URL_STS" => Kind::Name,
+        "CA_BUNDLE" | "WEB_IDENTITY_TOKEN_FILE" => Kind::Path,
+        // A secret may have any character, but hardly the same quote at both ends.
+        "SECRET_ACCESS_KEY" | "SESSION_TOKEN"
+            if ['"', '\''].iter().any(|it| value.strip_circumfix(*it, *it).is_some()) =>
+        {
+            return Err(setting.invalid(Mistake::Quote));
+        }
+        _ => return Ok(()),
+    };
+    setting.check(kind, Role::Observer).map(drop)
+}
+
 fn configure(variables: &BTreeMap<String, String>) -> Result<AmazonS3Builder, String> {
     let mut variables = variables.clone();
     for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION"] {
         let Some(value) = variables.get_mut(name) else { continue };
-        *value = trim_credential(value, Source::Variable).to_owned();
+        *value = trim_credential(value, &Source::Variable).to_owned();
         if value.contains(char::is_control) {
             return Err(format!("{name} contains a newline or another control character"));
         }
     }
+    variables.iter().try_for_each(|(name, value)| check_variable(name, value))?;
     // `Bucket` has the timeouts and the long retries.
     let mut options = ClientOptions::new().with_timeout_disabled();
     let retries = RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(3), ..RetryConfig::default() };
@@ -172,6 +191,17 @@ mod tests {
         let builder = configured("AWS_ENDPOINT_URL", "http://ann:p/a@ss@host:9000").unwrap();
         assert_eq!(builder.get_config_value(&AmazonS3ConfigKey::Endpoint).unwrap(), "http://host:9000");
         assert!(!configured("AWS_ENDPOINT_URL", "ann:pass@host").unwrap_err().contains("pass"));
+    }
+
+    #[test]
+    fn text_that_only_a_shell_would_have_changed_is_refused() {
+        for name in
+            ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_ENDPOINT_URL"]
+        {
+            assert!(configured(name, "\"text\"").unwrap_err().contains("with a quote"), "{name}");
+        }
+        assert!(configured("AWS_REGION", "${REGION}").unwrap_err().contains("would have expanded"));
+        assert!(configured("AWS_SECRET_ACCESS_KEY", "$ecret'").is_ok());
     }
 
     #[test]

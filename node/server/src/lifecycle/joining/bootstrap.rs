@@ -106,7 +106,7 @@ impl ClusterJoiner {
                 Decision::Bootstrap => {
                     // A name with a stray quote or space finds no cluster, and must not start a second one. Restored
                     // data may come from a cluster that really had such a name.
-                    let mistake = Kind::ClusterName.find_mistake(&self.context.flags.cluster, Source::Variable);
+                    let mistake = Kind::ClusterName.find_mistake(&self.context.flags.cluster, &Source::Flag);
                     if let (Some(mistake), None) = (mistake, self.context.restored()) {
                         return Err(StartError::MistakenClusterName(mistake));
                     }

@@ -294,7 +294,7 @@ fn restore_into_data_dir(
 /// Fails if any object that the restore needs is missing or corrupt.
 pub fn rehearse_restore(how: &Verify, flags: &Flags) -> Result<String, RestoreError> {
     let restore =
-        Restore { file: how.url.clone().into(), point: how.point.clone(), store: how.store, ..Restore::default() };
+        Restore { file: how.url.0.clone().into(), point: how.point.clone(), store: how.store, ..Restore::default() };
     let dir = create_temp_dir().map_err(|source| RestoreError::DataDir { dir: std::env::temp_dir(), source })?;
     let flags = Flags { data_dir: dir.path().into(), ..flags.clone() };
     if restore.file.is_file() {

@@ -23,6 +23,7 @@ use formats::ReadOptions;
 use futures_util::FutureExt;
 use leases::LeaseCopier;
 use muster_client::{Credentials, Source};
+use muster_common::settings::Text;
 use muster_etcd_wire::messages::{
     DeleteRangeRequest, DeleteRangeResponse, Event, EventType, KeyValue, RangeRequest, RangeResponse, TxnRequest,
     TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
@@ -91,7 +92,7 @@ pub(crate) struct Import {
 
     /// A user of etcd who may read all keys. Without a password here or in ETCDCTL_PASSWORD, the command asks for it
     #[arg(long, value_name = "NAME[:PASSWORD]")]
-    etcd_user: Option<String>,
+    etcd_user: Option<Text>,
 
     /// CA certificates that verify etcd, in PEM
     #[arg(long, value_name = "FILE")]

@@ -19,9 +19,11 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::TypedValueParser;
 use muster_client::Snapshot;
 use muster_client::api::Key;
 use muster_client::api::quantity::Span;
+use muster_common::settings::Text;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::watch;
@@ -79,12 +81,12 @@ pub(crate) struct Render {
 
     /// A shell command that must succeed before new files are published. They are in $MUSTER_RENDER_DIR
     // An empty command, as from an unset variable, would pass any files.
-    #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    validate: Option<String>,
+    #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new().map(Text))]
+    validate: Option<Text>,
 
     /// A shell command to run after new files are published. It is repeated until it has succeeded
     #[arg(long, value_name = "COMMAND")]
-    reload: Option<String>,
+    reload: Option<Text>,
 
     /// How long each of those commands may take
     #[arg(long, value_name = "DURATION", default_value = "30s")]
@@ -287,12 +289,12 @@ impl Renderer {
         Ok(())
     }
 
-    async fn run_command(&mut self, flag: &str, command: String, version: &Path) -> Result<(), Failure> {
+    async fn run_command(&mut self, flag: &str, command: Text, version: &Path) -> Result<(), Failure> {
         let prepare = |command: &mut Command| {
             command.env("MUSTER_RENDER_DIR", version).stdin(Stdio::null());
         };
         let grace = Grace { orderly: KILL_GRACE_PERIOD, if_killed: KILL_GRACE_PERIOD };
-        let mut running = SupervisedCommand::start(&["/bin/sh".into(), "-c".into(), command.into()], grace, prepare)?;
+        let mut running = SupervisedCommand::start(&["/bin/sh".into(), "-c".into(), command.0.into()], grace, prepare)?;
         running.spares_daemons = true;
         let limit = self.options.command_timeout;
         let ended = timeout(limit.0, running.wait(&mut self.signals)).await;

@@ -158,7 +158,7 @@ impl Revert {
             return fail_if_skipped(skip);
         }
         if !self.yes && skip < total {
-            ask_for_confirmation()?;
+            ask_for_confirmation(client).await?;
         }
 
         let skipped = Writer { client, selection, message, format, paused_at }.write_all(differences, total).await;
@@ -220,7 +220,7 @@ impl Revert {
             if self.dry_run {
                 return Ok(());
             }
-            ask_for_confirmation()?;
+            ask_for_confirmation(client).await?;
         }
         let transaction = batch::build_transaction(client, &writes, Vec::new()).message(message);
         let response = transaction.await.map_err(batch::transaction_failure)?;
@@ -286,6 +286,6 @@ fn fail_if_skipped(skipped: usize) -> Result<(), Failure> {
     }
 }
 
-fn ask_for_confirmation() -> Result<(), Failure> {
-    confirm::ask("Revert these keys?", "no key was changed")
+async fn ask_for_confirmation(client: &Client) -> Result<(), Failure> {
+    confirm::ask(client, "Revert these keys?", "no key was changed").await
 }
