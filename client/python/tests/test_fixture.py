@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from harness import BIN_DIR, Server
+from harness import BIN_DIR, Server, run_muster
 
 from muster_client import Client
 
@@ -45,6 +45,7 @@ from muster_client import Client, UnavailableError
 
 KEY = os.environ["KEY"]
 clients = [Client(), Client(os.environ["MUSTER_ENDPOINT"]), Client(trust_env=False), Client("localhost:8050")]
+saved = Client(context="real")
 lock = clients[0].new_lock(KEY)
 cache = clients[0].cache(KEY)
 cache.ready(60)
@@ -68,6 +69,7 @@ def test_with_the_fixture(wider, reset, muster_client, run):
     assert cache.wait_for(clients[-1].revision, 60)[KEY].text == "4"
     assert worker.submit(clients[0].get, KEY).result().text == "4"
     assert Client(cluster="shop").get(KEY).text == "4"
+    assert [client.get(KEY).text for client in (saved, Client(context="real"), Client(context="absent"))] == ["4"] * 3
     with lock:
         assert muster_client.holder(KEY)
 
@@ -78,6 +80,7 @@ def test_without_the_fixture():
     assert isinstance(worker.submit(clients[0].delete, KEY).exception(), UnavailableError)
     assert isinstance(worker.submit(in_new_thread, Client().delete).exception(), UnavailableError)
     assert in_new_thread(clients[0].get)
+    assert saved.get(KEY).text == "real"
     assert clients[0].get(KEY).text == Client().get(KEY).text == cache.snapshot()[KEY].text == "real"
 """
 
@@ -92,8 +95,10 @@ def test_clients_from_the_import_leave_the_real_cluster_alone(
         "MUSTER_ENDPOINT": node.address,
         "KEY": key,
         "TMPDIR": tmp_path,
+        "XDG_CONFIG_HOME": pytester.path,
     }.items():
         monkeypatch.setenv(name, str(value))
+    run_muster("login", "real")
     pytester.makeconftest('pytest_plugins = ["muster_client.testing"]')
     pytester.makepyfile(APPLICATION_TESTS)
     pytester.runpytest_subprocess().assert_outcomes(passed=3)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from muster_client import Client, InvalidArgumentError, _config
+from muster_client import Client, InvalidArgumentError, _sources
 from muster_client._core.arguments import format_duration, parse_duration
 
 TABLE = Path(__file__).parents[2] / "testdata" / "settings.txt"
@@ -31,7 +31,7 @@ def list_cases() -> Iterator[tuple[str, str, str, str, bool]]:
 
 def read_setting(kind: str) -> str:
     if kind == "path":
-        return str(_config.resolve_certificates(_config.Environment(os.environ), None, None, None, None)[1])
+        return _sources.resolve({}, os.environ)["ca"].value
     with Client(user="u" if kind.startswith("password") else None) as client:
         settings, authorization = client._engine.cluster.settings, client._engine.credentials.authorization
     if authorization:

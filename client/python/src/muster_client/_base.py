@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar, get_args
 
-from . import _config, _grammar
+from . import _config, _grammar, _sources
 from ._config import Addresses, FilePath
 from ._core import arguments
 from ._core.messages import Request
@@ -15,6 +15,7 @@ from ._core.settings import Settings
 from ._engine.credentials import Credentials
 from ._engine.engine import Engine
 from ._steps import Steps, call, clean_up
+from .errors import InvalidArgumentError
 from .types import Duration, ReadConsistency
 
 T = TypeVar("T")
@@ -41,6 +42,7 @@ class BaseClient(EngineUser):
         *,
         registries: Addresses | None = None,
         cluster: str | None = None,
+        context: str | None = None,
         discovery: bool | None = None,
         wait_for_ready: bool = False,
         consistency: ReadConsistency | None = None,
@@ -68,6 +70,8 @@ class BaseClient(EngineUser):
             registries: Registries to ask for nodes (`MUSTER_REGISTRY_ADDRESS`).
             cluster: The cluster's name (`MUSTER_CLUSTER`). If it is given, the client uses no node of a cluster with
                 another name. Otherwise it asks the registries for `muster`, and accepts an endpoint of any name.
+            context: A cluster and an identity that `muster login` has saved (`MUSTER_CONTEXT`). It is used as a whole,
+                so no other argument may name an address or a credential.
             discovery: Whether to also use the nodes that the known nodes list (`MUSTER_NO_DISCOVERY`). Default: yes.
             wait_for_ready: Whether calls wait, within their timeout, for a cluster that is still starting. By default
                 they fail at once while no node has ever been reached, because the address is probably wrong.
@@ -86,37 +90,54 @@ class BaseClient(EngineUser):
             trust_env: Whether to read the `MUSTER_*` variables. Proxy variables are never used.
 
         Raises:
-            InvalidArgumentError: A setting is invalid, a file is unusable, or `MUSTER_SECRET` is set without a profile.
+            InvalidArgumentError: A setting is invalid, a file is unusable, `MUSTER_SECRET` is set without a profile,
+                or a login in the environment would replace the identity of `profile` or `cert`.
         """
-        environment = _config.Environment(os.environ if trust_env else {})
-        profile, ca, cert, cert_key = _config.resolve_certificates(environment, profile, ca, cert, cert_key)
-        has_implicit_addresses = endpoints is None and registries is None
-        nodes, registries, scheme = _config.resolve_addresses(
-            environment, endpoints, registries, needs_tls=bool(ca or cert)
+        given = _config.collect_arguments(
+            {
+                "context": context,
+                "endpoints": _config.join_addresses(endpoints),
+                "registries": _config.join_addresses(registries),
+                "cluster": cluster,
+                "consistency": None if consistency is None else arguments.check_consistency(consistency),
+                "user": user,
+                "password": password,
+                "token": token,
+                "profile": _config.path_to_text(profile),
+                "ca": _config.path_to_text(ca),
+                "cert": _config.path_to_text(cert),
+                "cert_key": _config.path_to_text(cert_key),
+            }
         )
+        chosen = _sources.resolve(given, os.environ if trust_env else {})
+        if password is not None and "user" not in chosen:
+            raise InvalidArgumentError("a password requires a user")
+        ca_file, cert_file, key_file = _config.find_certificates(chosen)
+        nodes, registry_urls, scheme = _config.parse_addresses(chosen, needs_tls=bool(ca_file or cert_file))
         if timeout is None:
-            timeout = arguments.parse_duration(environment.get("timeout") or "10s")
+            timeout = arguments.parse_duration(_config.get_text(chosen, "timeout") or "10s")
         if discovery is None:
-            discovery = not _grammar.parse_switch("MUSTER_NO_DISCOVERY", environment.get("no-discovery") or "false")
-        if cluster is None:
-            cluster = environment.get("cluster")
+            switch = chosen.get("no-discovery")
+            discovery = not (switch and _grammar.parse_switch(switch.label, switch.value))
+        cluster = _config.get_text(chosen, "cluster")
         settings = Settings(
             endpoints=nodes,
-            registries=registries,
+            registries=registry_urls,
             cluster=_config.check_cluster_name("muster" if cluster is None else cluster),
             checks_cluster_name=cluster is not None,
+            context=_config.get_text(chosen, "context"),
             scheme=scheme,
             discovery=discovery,
-            has_implicit_addresses=has_implicit_addresses,
+            has_implicit_addresses=endpoints is None and registries is None,
             wait_for_ready=wait_for_ready,
             timeout=arguments.check_timeout(timeout),
             attempt_timeout=arguments.check_timeout(attempt_timeout, "attempt_timeout"),
-            consistency=_config.resolve_consistency(environment, consistency, profile),
-            ca=_config.to_path(ca),
-            cert=_config.to_path(cert),
-            cert_key=_config.to_path(cert_key),
+            consistency=_config.find_consistency(chosen),
+            ca=ca_file,
+            cert=cert_file,
+            cert_key=key_file,
         )
-        authorization = _config.resolve_authorization(environment, user, password, token)
+        authorization = _config.format_authorization(chosen)
         super().__init__(Engine(settings, Credentials(settings, authorization)))
 
     def __repr__(self) -> str:

@@ -10,6 +10,7 @@ import logging
 import os
 import re
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal, TypeAlias
 
@@ -20,7 +21,7 @@ if sys.version_info >= (3, 11):
 else:
     import tomli as tomllib
 
-Kind: TypeAlias = Literal["switch", "quantity", "name", "list", "cluster", "path", "login", "password"]
+Kind: TypeAlias = Literal["switch", "quantity", "strict", "list", "cluster", "path", "login", "password"]
 
 SETTINGS: dict[str, Kind] = {
     "endpoint": "list",
@@ -28,8 +29,8 @@ SETTINGS: dict[str, Kind] = {
     "cluster": "cluster",
     "no-discovery": "switch",
     "timeout": "quantity",
-    "consistency": "name",
-    "output": "name",
+    "consistency": "strict",
+    "output": "strict",
     "secret": "path",
     "profile": "path",
     "ca": "path",
@@ -70,7 +71,7 @@ def check_value(label: str, kind: Kind, text: str, *, is_variable: bool) -> str:
 
 
 def _find_mistake(kind: Kind, text: str, *, is_variable: bool) -> str | None:
-    if kind in ("switch", "quantity", "password"):
+    if kind in ("switch", "quantity", "strict", "password"):
         return None
     if kind == "login":
         text = text.partition(":")[0]
@@ -81,9 +82,9 @@ def _find_mistake(kind: Kind, text: str, *, is_variable: bool) -> str | None:
     if text.startswith(_QUOTES) or text.endswith(_QUOTES):
         return "it begins or ends with a quote, which only a shell would have removed"
     # `rack #3` is a plausible name.
-    if is_variable and (" #" if kind == "path" else " # ") in text:
+    if is_variable and re.search(" #" if kind == "path" else " #(?![0-9])", text):
         return "it contains a comment, which only a shell would have removed"
-    if kind == "path" and re.search(r"^~|\$[A-Za-z_{(]", text):
+    if re.search(r"\$[A-Za-z_{(]", text) or (kind == "path" and text.startswith("~")):
         return "it contains `~` or `$`, which only a shell would have expanded"
     return None
 
@@ -154,18 +155,18 @@ def _remove_final_newline(text: str) -> str:
     return text.removesuffix("\r\n" if text.endswith("\r\n") else "\n")
 
 
-def read_config_file(path: str) -> dict[str, str]:
+def read_config_file(path: str, kinds: Mapping[str, Kind]) -> dict[str, str]:
     """Returns the keys of a configuration file with `-` for `_`, and their values as variables would have them."""
     text = read_text(path)
     settings: dict[str, str] = {}
     try:
         for spelling, value in _parse_toml(text).items():
             key = spelling.replace("_", "-")
-            if key not in SETTINGS:
+            if key not in kinds:
                 raise ValueError(f"unknown flag --{repr(key[:64])[1:-1]}")
             if key in settings:
                 raise ValueError(f"`{key}` is set twice")
-            settings[key] = _convert(key, value)
+            settings[key] = _convert(key, kinds[key], value)
     except ValueError as error:
         raise InvalidArgumentError(f"cannot use the configuration file {path}: {error}") from None
     return settings
@@ -187,8 +188,7 @@ def _parse_toml(text: str) -> dict[str, object]:
         raise ValueError(f"line {line} is not valid TOML, or repeats a key") from None
 
 
-def _convert(key: str, value: object) -> str:
-    kind = SETTINGS[key]
+def _convert(key: str, kind: Kind, value: object) -> str:
     if isinstance(value, str):
         text = value
     elif (kind == "switch" and isinstance(value, int)) or (kind == "quantity" and type(value) is int):

@@ -4,9 +4,9 @@
 
 They need the program `muster-node`, in the directory that `MUSTER_BIN_DIR` names, or else on the `PATH`.
 
-During such a test, a client whose address is the default or comes from the environment uses the test's node instead,
-whenever it was created. A thread that the test starts never reaches a real cluster, even after the test has ended.
-Apart from that, other tests are not affected.
+During such a test, a client whose address is the default, or comes from the environment or a context, uses the test's
+node instead, whenever it was created. A thread that the test starts never reaches a real cluster, even after the test
+has ended. Apart from that, other tests are not affected.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from pathlib import Path
 
 import pytest
 
-from . import Client, InvalidArgumentError, UnavailableError, _config
+from . import Client, InvalidArgumentError, UnavailableError, _config, _sources
 from ._engine.engine import Engine
 from ._engine.tasks import now
 
@@ -90,6 +90,8 @@ def _divert_clients(endpoint: str) -> Iterator[None]:
         for name in [name for name in os.environ if name.startswith("MUSTER_") and name != "MUSTER_BIN_DIR"]:
             patch.delenv(name)
         patch.setenv("MUSTER_ENDPOINT", endpoint)
+        # The machine that runs the tests need not have the application's context.
+        patch.setattr(_sources, "read_context", lambda _: {"endpoint": _sources.Setting(endpoint, "context", "a test")})
         patch.setattr(Engine, "find_stand_in", find_stand_in)
         try:
             yield
@@ -144,10 +146,14 @@ def _new_stand_in_finder(endpoint: str, stand_ins: dict[Engine, Client]) -> Call
 def _find_real_addresses() -> set[str]:
     """Returns the default address and the addresses in the environment, which a program may also pass as arguments."""
     addresses = {_config.DEFAULT_ENDPOINT, "localhost:8050", "[::1]:8050"}
+    layers: list[_sources.Layer] = []
     with contextlib.suppress(InvalidArgumentError):
-        environment = _config.Environment(os.environ)
-        for source in environment.iterate_address_sources():
-            nodes, registries, _ = _config.resolve_addresses(environment, *source, needs_tls=False)
+        layers += _sources.read_environment(os.environ)
+        if context := layers[0].get("context"):
+            layers.append(_sources.read_context(context))
+    for layer in layers:
+        with contextlib.suppress(InvalidArgumentError):
+            nodes, registries, _ = _config.parse_addresses(layer, needs_tls=False)
             addresses |= {url.partition("://")[2] for url in nodes + registries}
     return addresses
 

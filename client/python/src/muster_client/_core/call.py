@@ -444,6 +444,8 @@ class Call:
             reasons = "; ".join(self._silent_nodes.values()) or "the timeout left no time for an attempt"
             error = UnavailableError(f"no node responded: {reasons}")
         # A background task, such as a cache, cannot follow the advice.
+        if error.code == "unauthenticated" and (context := self._cluster.settings.context):
+            error.args = (f"{error}; `muster login {context}` renews the context's login",)
         if error.can_read_locally and not self._request.in_background:
             error.args = (f'{error}; to read the node\'s own copy, which may be stale, pass consistency="local"',)
         # These are definite, because the cluster responds to a retry with the outcome of the first attempt.

@@ -17,14 +17,16 @@ class Settings:
 
     Attributes:
         checks_cluster_name: Whether the application has given `cluster`, so that the nodes must have that name.
+        context: The name of the context that has supplied the addresses and the credentials.
         scheme: The scheme of discovered addresses.
-        has_implicit_addresses: Whether the addresses come from the environment or are the default.
+        has_implicit_addresses: Whether the addresses come from the environment or a context, or are the default.
     """
 
     endpoints: tuple[str, ...] = ()
     registries: tuple[str, ...] = ()
     cluster: str = "muster"
     checks_cluster_name: bool = False
+    context: str | None = None
     scheme: str = "http"
     discovery: bool = True
     has_implicit_addresses: bool = False
