@@ -210,3 +210,67 @@ async fn a_rebuild_does_not_move_a_node_to_the_cluster_of_its_registry() {
     production.start_all().await;
     assert_ne!(production.nodes[2].id(&production.http).await, old_id);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn a_new_node_waits_while_its_registry_and_join_lead_to_unrelated_clusters() {
+    let (mut production, mut staging) = tokio::join!(Cluster::start(1), Cluster::start_without_registry());
+    let ids = [production.status(0).await.cluster_id, staging.status(0).await.cluster_id];
+    let [production_id, staging_id] = ids.map(|id| id.unwrap().to_string());
+    let node = staging.add(&["--join", &staging.nodes[0].peer().to_string()]);
+    let mut new = staging.nodes.remove(node);
+    new.process.set_env("MUSTER_REGISTRY_ADDRESS", production.registry.url());
+
+    // Each side in turn responds only after the node has started.
+    for late in [&staging.nodes[0].process, &production.registry.process] {
+        late.pause();
+        new.start().await;
+        late.resume();
+        let is_logged = async || new.process.run_log().contains("joins no cluster").then_some(());
+        eventually("the reason", LATER, is_logged).await;
+        let is_published = async || {
+            let checks = staging.http.get(new.url("/readyz")).expect(503).await.text();
+            checks.contains("joins no cluster").then_some(checks)
+        };
+        let checks = eventually("/readyz", LATER, is_published).await;
+        let doctor = muster(&["-e", &new.endpoint(), "doctor"]).await.out;
+        for text in [new.process.run_log(), checks, doctor] {
+            for part in [&production_id, &staging_id, "--registry-address", "--join", "restart"] {
+                assert!(text.contains(part), "no {part} in {text}");
+            }
+        }
+        assert_eq!(new.status(&staging.http).await.unwrap().cluster_id, None);
+        let id = new.id(&staging.http).await.to_string();
+        for cluster in [&production, &staging] {
+            assert!(!cluster.http.get(cluster.nodes[0].url("/cluster/state")).ok().await.text().contains(&id));
+        }
+        new.kill();
+    }
+    assert!(!knows_any(&mut production, &mut staging).await && !knows_any(&mut staging, &mut production).await);
+
+    // A registry that stays silent delays the node only briefly.
+    production.registry.process.kill();
+    staging.nodes.push(new);
+    staging.start_all().await;
+    assert_eq!(staging.status(node).await.cluster_id, ids[1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn a_new_node_follows_its_registry_once_join_names_no_other_cluster() {
+    let staging = Plan::new(1).without_registry().args(&["--cluster", "staging"]).start();
+    let (mut production, mut staging) = tokio::join!(Cluster::start(1), staging);
+    let node = production.add(&["--join", &staging.nodes[0].peer().to_string()]);
+    production.nodes[node].start().await;
+    wait_for_log(&production, node, "whose name is not \"muster\"").await;
+    assert_eq!(production.status(node).await.cluster_id, None);
+
+    // One node loses the flag, and the other's address stays silent.
+    production.nodes[node].kill();
+    let args = production.nodes[node].process.args_mut();
+    let flag = args.iter().position(|arg| arg == "--join").unwrap();
+    args.drain(flag..flag + 2);
+    production.add(&["--join", &staging.nodes[0].peer().to_string()]);
+    staging.nodes[0].kill();
+    production.start_all().await;
+}

@@ -4,7 +4,8 @@
 //! A cluster that is known to be replaced is never chosen. Of the others, the first of these decides:
 //!
 //! 1. For a rebuilt node, a responding member of its former cluster.
-//! 2. The registries.
+//! 2. The registries. But if `--join` leads to an unrelated cluster, a node that has never been a member waits, because
+//!    either setting may come from a variable that was meant for another cluster.
 //! 3. The nodes at the addresses in `--join`, and the successors of a cluster from 1 or 2. If they are several clusters,
 //!    this node waits.
 //! 4. For a rebuilt node that has lost the id of its cluster, most of its remembered peers.
@@ -16,17 +17,26 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
+use muster_cluster::runtime::OpenError;
+use muster_cluster::swim::wire::Refusal;
+use muster_common::tasks::join_all;
 use muster_replication::peers::ReportedCluster;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::ClusterJoiner;
 use super::obstacles::ProbedNode;
+use crate::members::address::resolve_all;
+use crate::members::address_check::ADDRESS_STREAM;
 use crate::members::context::Mode;
 use crate::members::discovery::{Advice, ClusterStatus, Discovery, DiscoveryState};
 
 /// How often the seeds are asked again if neither gossip nor a registry has news.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a new node with both a registry and `--join` waits for the one that is silent, before it follows the other.
+/// This is long enough for a second attempt after the first has timed out.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Where the registries and seeds of a node lead.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +45,26 @@ pub(super) enum Choice {
     Cluster(Uuid),
     /// Several clusters, each with the address of a member.
     Ambiguous(BTreeMap<Uuid, SocketAddr>),
+    Disputed(Dispute),
+}
+
+/// The registries and `--join` lead to unrelated clusters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Dispute {
+    /// The cluster that the registries record.
+    pub(super) recorded: Uuid,
+    /// The unrelated cluster at each address from `--join`. A cluster of another name does not tell its id.
+    pub(super) others: BTreeMap<SocketAddr, Option<Uuid>>,
+}
+
+/// What the nodes at the addresses in `--join` have said.
+#[derive(Debug, Default)]
+struct JoinResponses {
+    nodes: Vec<ProbedNode>,
+    /// The addresses of the nodes that have refused this node's cluster name.
+    with_other_name: Vec<SocketAddr>,
+    /// Whether a node has responded for each entry of `--join`.
+    is_complete: bool,
 }
 
 impl Choice {
@@ -52,6 +82,22 @@ impl Choice {
             Some(_) => Self::Ambiguous(clusters),
         }
     }
+
+    /// Returns the choice of a new node whose registries record a cluster that has replaced `replaced`. Silence resolves
+    /// no dispute either.
+    fn compared_with(&self, recorded: Uuid, replaced: &[Uuid], join: &JoinResponses) -> Self {
+        let mut others = if let Self::Disputed(before) = self { before.others.clone() } else { BTreeMap::new() };
+        for node in join.nodes.iter().filter(|node| node.cluster != ReportedCluster::TimedOut) {
+            // A node that has lost its disk, and was fenced for bootstrapping again, stands for no cluster of its own.
+            match node.cluster.info().filter(|info| !info.is_accidental) {
+                Some(info) => others.insert(node.address, Some(info.id)),
+                None => others.remove(&node.address),
+            };
+        }
+        others.extend(join.with_other_name.iter().map(|address| (*address, None)));
+        others.retain(|_, cluster| cluster.is_none_or(|id| id != recorded && !replaced.contains(&id)));
+        if others.is_empty() { Self::Cluster(recorded) } else { Self::Disputed(Dispute { recorded, others }) }
+    }
 }
 
 impl ClusterJoiner {
@@ -60,14 +106,24 @@ impl ClusterJoiner {
         let mut members = self.gossip.members.clone();
         let mut registries = self.context.discovery.as_ref().map(Discovery::subscribe_state);
         let mut recorded = None;
+        let deadline = Instant::now() + SILENCE_TIMEOUT;
         loop {
-            let by_registries = registries.as_ref().and_then(|it| choose_by_registries(&it.borrow(), &mut recorded));
+            let state = registries.as_ref().map(|it| it.borrow().clone());
+            let by_registries = state.as_ref().and_then(|state| choose_by_registries(state, &mut recorded));
+            let is_registry_silent = state.is_some_and(|state| matches!(state.status, ClusterStatus::Unreachable(_)));
             let previous = choice.borrow().clone();
-            let next = match by_registries {
-                Some(Choice::Cluster(id)) => self.choose_next_to_record(id).await,
-                Some(next) => next,
+            let next = match &by_registries {
+                Some(Choice::Cluster(id)) => self.choose_next_to_record(*id, &previous, deadline).await,
+                Some(next) => next.clone(),
+                None if self.compares_seeds() && is_registry_silent && Instant::now() < deadline => Choice::None,
                 None => self.choose_by_peers(&previous).await,
             };
+            // The probes can take seconds, in which a registry may have named another cluster.
+            if self.compares_seeds()
+                && registries.as_ref().and_then(|it| choose_by_registries(&it.borrow(), &mut recorded)) != by_registries
+            {
+                continue;
+            }
             let awaited = if let Choice::Cluster(id) = next { Some(id) } else { None };
             self.gossip.own_metadata.send_if_modified(|own| {
                 own.cluster_id.is_none() && std::mem::replace(&mut own.awaited_cluster, awaited) != awaited
@@ -90,22 +146,61 @@ impl ClusterJoiner {
         self.gossip.own_metadata.borrow().awaited_cluster
     }
 
-    /// Chooses the cluster that the registries record, unless this node or its seeds know better.
-    async fn choose_next_to_record(&self, recorded: Uuid) -> Choice {
+    /// Whether this node has never been a member, and has both registries and `--join`, which must agree.
+    fn compares_seeds(&self) -> bool {
+        let context = &self.context;
+        context.mode != Mode::Rejoining
+            && self.storage.cluster_id().is_none()
+            && context.discovery.is_some()
+            && !context.flags.join.is_empty()
+    }
+
+    /// Chooses the cluster that the registries record, unless this node or its seeds know better. Until `deadline`, a
+    /// new node also waits for the silent addresses in `--join`.
+    async fn choose_next_to_record(&self, recorded: Uuid, previous: &Choice, deadline: Instant) -> Choice {
         let former = self.context.with_identity(|it| it.former_cluster()).await.filter(|id| *id != recorded);
         if former.is_none() && self.context.flags.join.is_empty() {
             return Choice::Cluster(recorded);
         }
-        let mut nodes = self.probe_seeds(Some(recorded)).await;
+        let (mut nodes, join) = tokio::join!(
+            self.probe_seeds(Some(recorded)),
+            OptionFuture::from(self.compares_seeds().then(|| self.probe_join()))
+        );
+        nodes.extend(join.iter().flat_map(|join| join.nodes.clone()));
         let replaced = self.replaced_clusters(&nodes).await;
         nodes.retain(|node| !node.is_member_of_any(&replaced));
         if replaced.contains(&recorded) {
             nodes.retain(|node| node.replaces().contains(&recorded));
             return Choice::None.updated_with(&nodes);
         }
+        if let Some(join) = join {
+            let replaced =
+                nodes.iter().filter(|node| node.cluster.id() == Some(recorded)).flat_map(ProbedNode::replaces);
+            let is_conclusive = join.is_complete || count_members(&join.nodes, recorded) > 0;
+            return match previous.compared_with(recorded, &Vec::from_iter(replaced.copied()), &join) {
+                Choice::Cluster(_) if !is_conclusive && Instant::now() < deadline => Choice::None,
+                choice => choice,
+            };
+        }
         // If both run independently, this node had joined the wrong cluster, and only an operator may move it.
         let both_run = |former: &Uuid| count_members(&nodes, *former) > 0 && count_members(&nodes, recorded) > 0;
         Choice::Cluster(former.filter(both_run).unwrap_or(recorded))
+    }
+
+    async fn probe_join(&self) -> JoinResponses {
+        let names = &self.context.flags.join;
+        let has_other_name = async |address: SocketAddr| {
+            let opened = self.gossip.cluster.open_stream(address, ADDRESS_STREAM).await;
+            matches!(opened, Err(OpenError::Refused { reason: Refusal::OtherCluster, .. })).then_some(address)
+        };
+        let (found, refusals) = tokio::join!(join_all(names.iter().map(|name| self.probe_nodes_at(name))), async {
+            join_all(resolve_all(names.clone()).await.into_iter().map(has_other_name)).await
+        });
+        JoinResponses {
+            is_complete: found.iter().all(|nodes| nodes.iter().any(|node| node.cluster != ReportedCluster::TimedOut)),
+            nodes: found.concat(),
+            with_other_name: refusals.into_iter().flatten().collect(),
+        }
     }
 
     /// Returns the clusters that were replaced, according to these nodes or this node's disk.
@@ -171,5 +266,44 @@ fn choose_by_registries(state: &DiscoveryState, recorded: &mut Option<Uuid>) -> 
             recorded.map(Choice::Cluster)
         }
         (Advice::Bootstrap | Advice::Wait, _) => recorded.map(Choice::Cluster),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_replication::peers::greeting::ClusterInfo;
+
+    use super::*;
+
+    #[test]
+    fn only_an_unrelated_cluster_in_join_disputes_the_registries() {
+        let [recorded, predecessor, unrelated] = [1, 2, 3].map(Uuid::from_u128);
+        let address = SocketAddr::from(([10, 0, 0, 1], 8051));
+        let says = |cluster| JoinResponses {
+            nodes: vec![ProbedNode { address, id: Uuid::nil(), cluster }],
+            ..JoinResponses::default()
+        };
+        let member = |id| says(ReportedCluster::Member(ClusterInfo { id, ..ClusterInfo::default() }));
+        let fenced = |is_accidental| {
+            let info = ClusterInfo { id: unrelated, is_fenced: true, is_accidental, ..ClusterInfo::default() };
+            says(ReportedCluster::Member(info))
+        };
+        let other_name = JoinResponses { with_other_name: vec![address], ..JoinResponses::default() };
+        let dispute = |other| Choice::Disputed(Dispute { recorded, others: [(address, other)].into() });
+        let (agreed, disputed) = (&Choice::Cluster(recorded), &dispute(Some(unrelated)));
+        for (case, join, at_first, after_dispute) in [
+            ("the same cluster", member(recorded), agreed, agreed),
+            ("a predecessor", member(predecessor), agreed, agreed),
+            ("an empty node", says(ReportedCluster::NoCluster), agreed, agreed),
+            ("a node that has lost its disk", fenced(true), agreed, agreed),
+            ("an unrelated cluster", member(unrelated), disputed, disputed),
+            ("a fenced node of an unrelated cluster", fenced(false), disputed, disputed),
+            ("another name", other_name, &dispute(None), &dispute(None)),
+            ("silence", JoinResponses::default(), agreed, disputed),
+            ("a timeout", says(ReportedCluster::TimedOut), agreed, disputed),
+        ] {
+            assert_eq!(&Choice::None.compared_with(recorded, &[predecessor], &join), at_first, "{case}");
+            assert_eq!(&disputed.compared_with(recorded, &[predecessor], &join), after_dispute, "{case}");
+        }
     }
 }

@@ -5,6 +5,7 @@
 //! | any | a member of a cluster, through its own seeds | that cluster admits it |
 //! | any | a node of an incompatible release | that node has stopped, and this node or a peer has restored data |
 //! | any | members of several clusters | its seeds lead to only one |
+//! | never a member | unrelated clusters in its registries and in `--join` | both lead to the same cluster, normally after a restart with other flags |
 //! | empty | a fenced node | its seeds lead to the successor, or to a restored node |
 //! | empty | a restored node | that node has bootstrapped the cluster |
 //! | empty | an archive with data, or no access to the archive | the archive is restored, or turns out to be empty |
@@ -19,6 +20,7 @@ use muster_api::escape::shell_quote;
 use muster_common::paths::shell_quote_path;
 use uuid::Uuid;
 
+use super::choice::Dispute;
 use super::obstacles::Obstacle;
 use crate::admin::readiness::{WaitKind, Waiting};
 use crate::flags::Flags;
@@ -107,6 +109,7 @@ pub(super) enum WaitReason {
     FormerCluster,
     /// The seeds lead to these clusters, each with the address of a member.
     SeveralClusters(BTreeMap<Uuid, SocketAddr>),
+    Disputed(Dispute),
     /// This node is a read replica, which never bootstraps.
     ReadReplica,
     Peer(Obstacle),
@@ -127,7 +130,7 @@ pub(super) fn decide(origin: Origin, seen: &Observations) -> Decision {
 
     // The archive is the last resort, so it counts only if no other node may have the data.
     if seen.obstacle.is_none()
-        && seen.nomination != Claimed
+        && !matches!(seen.nomination, Claimed | Pending(WaitReason::Disputed(_)))
         && let Some(decision) = decide_by_archive(origin, &seen.archive)
     {
         return decision;
@@ -206,6 +209,19 @@ impl WaitReason {
                  this node with a --join that names only nodes of its own cluster",
                 Vec::from_iter(clusters.iter().map(|(id, at)| format!("cluster {id} at {at}"))).join(" and ")
             )),
+            Self::Disputed(Dispute { recorded, others }) => {
+                let others = others.iter().map(|(address, cluster)| match cluster {
+                    Some(id) => format!("the unrelated cluster {id} at {address}"),
+                    None => format!("a cluster at {address} whose name is not {:?}", flags.cluster),
+                });
+                Conflict.because(format!(
+                    "this node joins no cluster, because --registry-address {} leads to cluster {recorded}, but --join \
+                     leads to {}. Correct or remove the wrong setting, which may come from MUSTER_REGISTRY_ADDRESS or \
+                     MUSTER_JOIN, and restart this node",
+                    flags.registry_address.join(","),
+                    Vec::from_iter(others).join(" and ")
+                ))
+            }
             Self::ReadReplica => Admission.because("this read replica is waiting for a cluster to admit it"),
             Self::Peer(Obstacle::Conflict(conflict)) => Conflict.because(conflict),
             Self::Peer(old @ Obstacle::IncompatibleRelease(_)) => Conflict.because(old),

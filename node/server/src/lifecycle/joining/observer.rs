@@ -82,9 +82,10 @@ impl<'a> Observer<'a> {
         let names_peers = !context.flags.join.is_empty();
         let choice = self.choice.borrow().clone();
         let (nomination, mut vote) = match &registries {
-            _ if let Choice::Ambiguous(clusters) = choice => {
-                (Nomination::Pending(WaitReason::SeveralClusters(clusters)), None)
+            _ if let Choice::Ambiguous(clusters) = &choice => {
+                (Nomination::Pending(WaitReason::SeveralClusters(clusters.clone())), None)
             }
+            _ if let Choice::Disputed(dispute) = choice => (Nomination::Pending(WaitReason::Disputed(dispute)), None),
             _ if context.flags.replica => (Nomination::Pending(WaitReason::ReadReplica), None),
             Some(state) => (self.ask_registries(state, claim), None),
             None if was_member => (Nomination::Pending(WaitReason::FormerCluster), None),
