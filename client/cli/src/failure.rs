@@ -138,6 +138,7 @@ fn exit_status_for(error: &Error) -> Status {
     }
     match error {
         Error::Invalid(_) => Status::Usage,
+        _ if error.is_login_withheld() => Status::Usage,
         Error::ConditionFailed { .. } => Status::ConditionNotMet,
         Error::NoResponse { .. } => Status::Unavailable,
         _ => match error.code() {

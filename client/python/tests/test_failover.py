@@ -154,10 +154,10 @@ def test_a_replaced_cluster_is_reported_once(servers: Servers) -> None:
 
 @pytest.mark.slow
 def test_a_node_of_another_cluster_gets_no_writes(servers: Servers) -> None:
-    nodes = [servers.start_node(), servers.start_node()]
-    with Client([node.address for node in nodes], timeout=TIMEOUT) as client:
-        client.get("k")
-        ours, theirs = nodes if client.endpoints[0].endswith(nodes[0].address) else reversed(nodes)
+    ours, theirs = servers.start_node(), servers.start_node()
+    with Client([ours.address, theirs.address], timeout=TIMEOUT) as client:
+        with theirs.paused():
+            client.get("k")
         ours.kill()
         with pytest.raises(UnavailableError, match="belongs to cluster"):
             client.put("k", "a", timeout=2)

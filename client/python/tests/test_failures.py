@@ -12,7 +12,15 @@ import pytest
 from harness import TIMEOUT
 from scripts import Fields, Rule, Script, read_scenarios, to_fields, to_seconds
 
-from muster_client import AsyncClient, Client, MusterError, Operation, ProtocolError, UnavailableError
+from muster_client import (
+    AsyncClient,
+    Client,
+    InvalidArgumentError,
+    MusterError,
+    Operation,
+    ProtocolError,
+    UnavailableError,
+)
 
 AnyClient = Client | AsyncClient
 Runs = dict[tuple[str, type[AnyClient]], Future[None]]
@@ -65,6 +73,7 @@ def new_client(kind: type[AnyClient], script: Script, words: list[str]) -> AnyCl
         [script.address(word) for word in words if word in (*"ABCDE", "nobody", "deaf")] or None,
         registries=[script.address(word) for word in words if word in ("R", "no-registry")] or None,
         cluster=options.get("cluster"),
+        token=options.get("token"),
         discovery="discovery" in options,
         wait_for_ready="wait_for_ready" in options,
         timeout=to_seconds(options["timeout"]),
@@ -96,7 +105,7 @@ async def describe_call(client: AnyClient, call: list[str]) -> Fields:
     try:
         result = await make_call(client, *call)
     except MusterError as error:
-        kinds = {ProtocolError: "invalid_response", UnavailableError: "no_response"}
+        kinds = {ProtocolError: "invalid_response", UnavailableError: "no_response", InvalidArgumentError: "invalid"}
         result = {
             "error": error.code or next(name for kind, name in kinds.items() if isinstance(error, kind)),
             "outcome": "unknown" if error.maybe_applied else "not_applied",

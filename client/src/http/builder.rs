@@ -204,6 +204,7 @@ impl Builder {
             let nothing = "the list of addresses is empty; specify at least one node or registry";
             return Err(Error::Invalid(nothing.to_owned()));
         }
+        transport.recipients.add_given(&endpoints);
         let checks_cluster_name = self.cluster.is_some();
         let cluster = self.cluster.unwrap_or_else(|| CLUSTER.to_owned());
         crate::api::registry::check_name(&cluster)

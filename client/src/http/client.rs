@@ -16,6 +16,7 @@ use super::clock::ClockReading;
 use super::error::Error;
 use super::operations::update::UpdateGates;
 use super::routing::call::{AttemptError, Call, Cause, Context};
+use super::routing::comparison::Comparison;
 use super::routing::discovery::Discovery;
 use super::routing::hedge::{HedgeBudget, RECHECK_DELAY};
 use super::routing::owners::SlotTableCache;
@@ -62,6 +63,7 @@ pub(crate) struct Shared {
     has_any_node_responded: AtomicBool,
     pub(crate) session: WriteSession,
     pub(crate) pin: ClusterPin,
+    pub(crate) comparison: Comparison,
     pub(crate) update_gates: UpdateGates,
 }
 
@@ -109,6 +111,7 @@ impl Client {
             has_any_node_responded: AtomicBool::new(false),
             session: WriteSession::default(),
             pin: ClusterPin::default(),
+            comparison: Comparison::default(),
             update_gates: UpdateGates::default(),
         };
         Self { shared: Arc::new(shared), is_background: false }
@@ -122,6 +125,9 @@ impl Client {
 
     /// Returns a client that sends all requests to the given node, for example to query its status. It cannot fail
     /// over, so do not use it for ordinary reads and writes.
+    ///
+    /// The address may come from anywhere, so it gets the login only if this client would send that there too, for
+    /// example because it is a member's.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the address is malformed.
@@ -189,7 +195,7 @@ impl Client {
         // Before the first request, look up the cluster id. A client that knows no node addresses
         // skips this, because it gets the id along with the addresses in `wait_for_endpoints` below.
         if self.cluster_id().is_none() && !self.lock_routes().has_no_endpoints() {
-            Box::pin(self.pin_cluster(deadline)).await;
+            Box::pin(self.pin_cluster(deadline)).await?;
         }
         let mut cluster = None;
         let mut activity = Arc::<Activity>::default();
@@ -317,15 +323,18 @@ impl Client {
         let none = || Error::NoResponse { outcome: Outcome::NotApplied, tried: Vec::new() };
         let node = self.lock_routes().pick_endpoint(Destination::Any, Instant::now()).ok_or_else(none)?;
         let mut request = request.clone();
-        if request.is_write && self.needs_name_check(request.cluster) {
-            match Box::pin(self.check_cluster_name(&node, &request, Instant::now() + limit)).await {
-                Ok(cluster) => request.cluster = cluster,
-                Err(failed) => {
-                    self.lock_routes().record_failure(&node, Instant::now(), rand::random());
-                    return Err(failed.error);
-                }
-            }
-        }
+        let deadline = Instant::now() + limit;
+        let cluster = if request.is_write && self.needs_name_check(request.cluster) {
+            Box::pin(self.check_cluster_name(&node, &request, deadline)).await
+        } else if !request.is_health_check() && self.needs_id_check(&request) {
+            Box::pin(self.find_cluster_id(&node, &request, deadline)).await
+        } else {
+            Ok(request.cluster)
+        };
+        request.cluster = cluster.map_err(|failed| {
+            self.lock_routes().record_failure(&node, Instant::now(), rand::random());
+            failed.error
+        })?;
         let sent =
             self.shared.transport.send(&node, &request, AttemptTimeouts { first_byte: limit, last_byte: limit }).await;
         if sent.as_ref().is_ok_and(|response| response.status == StatusCode::MISDIRECTED_REQUEST) {
@@ -425,7 +434,8 @@ impl Client {
                     FailureKind::Timeout if self.expects_nodes() => Cause::Slow,
                     _ => Cause::Other,
                 };
-                Err(AttemptError { unsent: lost.unsent, cause, error: lost.into_error(node, request.is_write) })
+                let unsent = lost.unsent && !lost.has_reached_server;
+                Err(AttemptError { unsent, cause, error: lost.into_error(node, request.is_write) })
             }
         }
     }

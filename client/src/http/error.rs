@@ -25,7 +25,8 @@ const LOCAL_READ_ADVICE: &str = "; to read the node's own copy, which may be sta
 ///
 /// | error | cause |
 /// |---|---|
-/// | [`Error::NoResponse`] | No node responded in time. |
+/// | [`Error::Invalid`] | The endpoints lead to unrelated clusters, and none has the most endpoints. |
+/// | [`Error::NoResponse`] | No node responded in time, or [none may get the login](Error::is_login_withheld). |
 /// | [`Error::InvalidResponse`] | The address belongs to another kind of server. |
 /// | [`Error::ClusterReplaced`] | The cluster was restored, recovered or bootstrapped again. |
 /// | [`ErrorCode::Unauthenticated`] | The credentials are missing, wrong or expired. |
@@ -43,7 +44,7 @@ const LOCAL_READ_ADVICE: &str = "; to read the node's own copy, which may be sta
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// An argument is invalid. Nothing was sent.
+    /// An argument or a setting is invalid. Nothing was sent.
     #[error("{0}")]
     Invalid(String),
     /// A stored value does not have the expected form. Nothing was written.
@@ -136,6 +137,13 @@ pub struct FailedAttempt {
     /// Why there is no response.
     pub reason: String,
     pub(crate) kind: FailureKind,
+    pub(crate) is_login_withheld: bool,
+}
+
+impl FailedAttempt {
+    pub(crate) fn new(endpoint: String, reason: String, kind: FailureKind) -> Self {
+        Self { endpoint, reason, kind, is_login_withheld: false }
+    }
 }
 
 impl fmt::Display for FailedAttempt {
@@ -176,6 +184,13 @@ impl Error {
             Self::Refused { code: ErrorCode::WrongCluster, .. } => FailureKind::OtherCluster,
             _ => FailureKind::Other,
         }
+    }
+
+    /// Returns whether the client has sent nothing, because only a registry has named the nodes, and it cannot trust them
+    /// with a password or a token. It needs an [endpoint](super::Builder::endpoint), or TLS with the cluster's CA.
+    pub fn is_login_withheld(&self) -> bool {
+        matches!(self, Self::NoResponse { tried, outcome: Outcome::NotApplied }
+            if !tried.is_empty() && tried.iter().all(|attempt| attempt.is_login_withheld))
     }
 
     /// Returns whether retrying an idempotent call might succeed.
@@ -223,6 +238,7 @@ impl Error {
         match (retry::decide_retry(self, true, 0), self) {
             // An invalid response means that the address is probably wrong, so retrying would not help.
             (RetryDecision::GiveUp, _) | (_, Self::InvalidResponse { .. }) => Retry::Never,
+            _ if self.is_login_withheld() => Retry::Never,
             (_, Self::Refused { retry_after: Some(wait), .. }) => Retry::After(*wait),
             _ => Retry::After(DEFAULT_RETRY_DELAY),
         }

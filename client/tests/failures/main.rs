@@ -4,6 +4,7 @@
 //! what only the Rust client offers.
 #![allow(clippy::unwrap_used, reason = "a test may unwrap: its panic is its verdict")]
 
+mod entries;
 mod scenarios;
 mod script;
 

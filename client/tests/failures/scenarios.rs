@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use muster_client::api::Outcome;
 use muster_client::api::txn::Operation;
-use muster_client::{Client, Consistency, Error};
+use muster_client::{Client, Consistency, Credentials, Error, Login};
 
 use crate::script::{Fields, Rule, Script, Unreachable, read_scenarios, to_duration, to_fields};
 
@@ -61,6 +61,7 @@ async fn new_client(script: &Mutex<Script>, words: &str, unreachable: &mut Vec<U
             ("attempt_timeout", time) => builder.attempt_timeout(to_duration(time)),
             ("hedge_after", time) => builder.hedge_after(to_duration(time)),
             ("cluster", name) => builder.cluster(name),
+            ("token", token) => builder.credentials(Credentials::default().with_login(Login::Token(token.into()))),
             ("discovery", _) => builder.discovery(true),
             ("wait_for_ready", _) => builder.wait_for_ready(true),
             ("nobody" | "no-registry" | "deaf", _) => {
@@ -172,6 +173,7 @@ fn describe_result(client: &Client, result: Result<String, Error>) -> Fields {
             add("error", &serde_json::to_string(&code).unwrap().trim_matches('"'));
         }
         match error {
+            Error::Invalid(_) => add("error", &"invalid"),
             Error::NoResponse { .. } => add("error", &"no_response"),
             Error::InvalidResponse { .. } => add("error", &"invalid_response"),
             Error::ConditionFailed { current: Some(current) } => add("current", current),

@@ -25,7 +25,7 @@ class MusterError(Exception):
 
 
 class InvalidArgumentError(MusterError, ValueError):
-    """An argument or a setting is invalid. Nothing was sent."""
+    """An argument or a setting is invalid, or the endpoints lead to unrelated clusters. Nothing was sent."""
 
 
 class ClosedError(MusterError):

@@ -42,7 +42,7 @@ impl Client {
     /// browsers can reach must check the host name and the origin itself.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a malformed method, target or header, and [`Error::NoResponse`] if no node
+    /// [`Error::Invalid`] for a malformed method, target or header, or for endpoints of unrelated clusters, and [`Error::NoResponse`] if no node
     /// can be reached, or a node does not begin its response within the client's timeout.
     pub async fn forward(
         &self,

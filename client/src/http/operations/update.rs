@@ -147,7 +147,7 @@ impl Client {
         let gate = self.shared.update_gates.gate(&key);
         let Ok(_permit) = timeout_at(last_start, gate.lock()).await else {
             let reason = format!("timed out waiting for this client's other updates of `{key}`");
-            let attempt = FailedAttempt { endpoint: self.endpoints().join(", "), reason, kind: FailureKind::Timeout };
+            let attempt = FailedAttempt::new(self.endpoints().join(", "), reason, FailureKind::Timeout);
             return Err(Error::NoResponse { outcome: Outcome::NotApplied, tried: vec![attempt] });
         };
         let mut failures = 0;

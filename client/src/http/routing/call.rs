@@ -259,6 +259,8 @@ impl<'a> Call<'a> {
     pub(crate) fn final_error(&self, last: Option<Error>) -> Error {
         let error = last
             .or_else(|| self.last_refusal.clone())
+            // That error promises that nothing was sent.
+            .filter(|error| !(matches!(error, Error::Invalid(_)) && self.may_be_applied()))
             .unwrap_or_else(|| Error::NoResponse { outcome: Outcome::NotApplied, tried: self.silent.clone() });
         if self.may_be_applied() { error.with_unknown_outcome() } else { error }
     }

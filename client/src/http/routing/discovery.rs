@@ -59,13 +59,17 @@ impl Discovery {
 
 impl Client {
     /// Waits until the client knows the IP address of a node. If necessary, it asks the registries and looks up names.
-    /// Every call does that by itself, so this is only useful before a call with a tight time limit. `timeout` replaces
+    /// A new client also checks that its endpoints lead to one cluster. Every call does that by itself, so this is only useful before a call with a tight time limit. `timeout` replaces
     /// the client's timeout.
     ///
     /// # Errors
-    /// [`Error::NoResponse`] if the registries name no node, or no name can be looked up in time.
+    /// [`Error::NoResponse`] if the registries name no node, or no name can be looked up in time, and [`Error::Invalid`]
+    /// if the endpoints tie between unrelated clusters.
     pub async fn resolve(&self, timeout: Option<Duration>) -> Result<(), Error> {
         let deadline = Instant::now() + timeout.unwrap_or(self.shared.settings.timeout).min(FOREVER);
+        if self.needs_comparison() {
+            Box::pin(self.pin_cluster(deadline)).await?;
+        }
         self.discover_nodes(deadline).await?;
         let endpoints = self.lock_routes().endpoints();
         let lookups = endpoints.iter().map(|endpoint| self.shared.transport.look_up(endpoint, deadline)).collect();
@@ -118,7 +122,7 @@ impl Client {
         deadline: Instant,
     ) -> Result<Vec<(Uuid, Endpoint)>, FailedAttempt> {
         let Shared { settings, transport, .. } = &*self.shared;
-        let failure = |kind, reason| FailedAttempt { endpoint: url.to_string(), reason, kind };
+        let failure = |kind, reason| FailedAttempt::new(url.to_string(), reason, kind);
         let registry = Registry::with_transport(url.clone(), transport.clone()).with_timeout(deadline - Instant::now());
         let (nodes, record) = tokio::join!(registry.nodes(&settings.cluster), self.fetch_bootstrap_record(&registry));
         let mut nodes = nodes.map_err(|error| match &error {
@@ -134,20 +138,18 @@ impl Client {
             Ok(Some(record)) => self.follow_named(record),
             Ok(None) | Err(_) => {}
         }
+        let endpoint_of = |node: &Node| transport.parse_discovered_endpoint(&address_of_registered_node(node)?);
+        transport.recipients.add_registered(url, nodes.iter().filter_map(endpoint_of));
         let recorded = self.cluster_id().filter(|_| !matches!(record, Ok(None)));
         let has_nodes = !nodes.is_empty();
         nodes.retain(|node| recorded.is_none() || node.cluster_id.is_none() || node.cluster_id == recorded);
         nodes.retain(|node| !node.replica);
         // Sort nodes that have not joined a cluster last. They have no data, and the client tries nodes in this order.
         nodes.sort_by_key(|node| node.cluster_id.is_none());
-        let mut listed: Vec<_> = nodes
-            .iter()
-            .filter_map(|node| {
-                Some((node.id, transport.parse_discovered_endpoint(&address_of_registered_node(node)?)?))
-            })
-            .collect();
-        let published = timeout_at(deadline, self.find_node_on_docker_port(url, &listed)).await;
-        listed.splice(..0, published.unwrap_or_default());
+        let mut listed: Vec<_> = nodes.iter().filter_map(|node| Some((node.id, endpoint_of(node)?))).collect();
+        let published = timeout_at(deadline, self.find_node_on_docker_port(url, &listed)).await.unwrap_or_default();
+        transport.recipients.add_registered(url, published.iter().map(|(_, endpoint)| endpoint.clone()));
+        listed.splice(..0, published);
         if listed.is_empty() {
             let reason = match recorded {
                 Some(id) if has_nodes => {
@@ -252,7 +254,7 @@ impl Client {
     }
 
     /// Sends a health check to whichever node listens at `endpoint`.
-    pub(super) async fn probe(&self, endpoint: &Endpoint) -> Option<Response> {
+    async fn probe(&self, endpoint: &Endpoint) -> Option<Response> {
         let request = Request::get("/livez".to_owned());
         self.shared.transport.look_up(endpoint, Instant::now() + REFRESH_INTERVAL).await.ok()?;
         let limits = AttemptTimeouts { first_byte: MEMBERS_TIMEOUT, last_byte: 3 * MEMBERS_TIMEOUT };

@@ -1,6 +1,7 @@
 //! Decides which node gets a request, when to retry or hedge it, and what a client remembers between calls.
 
 pub(crate) mod call;
+pub(crate) mod comparison;
 pub(crate) mod discovery;
 pub(crate) mod hedge;
 mod name;
@@ -10,3 +11,4 @@ pub(crate) mod retry;
 pub(crate) mod routes;
 pub(crate) mod seen;
 pub(crate) mod session;
+mod votes;

@@ -1,4 +1,4 @@
-//! Checks the cluster name that the application has given, or else finds the cluster's id before a first write.
+//! Checks the cluster name that the application has given, or else finds the cluster's id before a first request.
 //!
 //! ```text
 //! GET /livez ──> the node's cluster id and name ──> every request carries that id ──> other clusters refuse it
@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::call::AttemptError;
+use super::comparison::FirstResponse;
 use super::discovery::REFRESH_INTERVAL;
 use super::pin::read_sighting;
 use super::routes::{Destination, Endpoint};
@@ -23,8 +24,8 @@ use crate::http::transport::{AttemptTimeouts, Request, Response, SendError};
 
 /// The part of `/cluster/health` that the check needs.
 #[derive(Deserialize)]
-struct Report {
-    cluster: String,
+pub(super) struct Report {
+    pub(super) cluster: String,
 }
 
 impl Client {
@@ -36,10 +37,14 @@ impl Client {
     /// Returns whether `request` must wait for [`Self::find_cluster_id`]. The endpoints may belong to different clusters,
     /// and each would apply a copy of a write that names none.
     pub(crate) fn needs_id_check(&self, request: &Request) -> bool {
-        request.cluster.is_none() && request.is_write && self.lock_routes().endpoints().len() > 1
+        if request.cluster.is_some() {
+            return false;
+        }
+        let routes = self.lock_routes();
+        routes.configured_endpoints().len() > 1 || (request.is_write && routes.endpoints().len() > 1)
     }
 
-    /// Returns the id of the client's cluster. A client without one takes that of `node`, if the node has a cluster.
+    /// Returns the id of the client's cluster. A client without one chooses now, if `node` has a cluster.
     pub(crate) async fn find_cluster_id(
         &self,
         node: &Endpoint,
@@ -48,21 +53,29 @@ impl Client {
     ) -> Result<Option<Uuid>, AttemptError> {
         if self.cluster_id().is_none() {
             let liveness = Request { timeout_factor: request.timeout_factor, ..Request::get("/livez".to_owned()) };
+            let started = Instant::now();
             let response = match self.send_check(node, &liveness, deadline).await {
                 Ok(response) => response,
                 lost => self.handle_attempt_result(node, &liveness, Destination::Any, deadline, lost).await?,
             };
             if let Some(sighting) = read_sighting(&response) {
+                self.compare_with_others(node, &response, started, deadline).await?;
                 self.follow(&sighting);
             }
         }
         Ok(self.cluster_id())
     }
 
-    /// Returns whether a response to `/livez` shows that the node has another name than the given one.
-    pub(super) fn has_other_name(&self, response: &Response) -> bool {
-        let settings = &self.shared.settings;
-        settings.checks_cluster_name && read_name(response).is_some_and(|name| name != settings.cluster)
+    /// Compares the endpoints, if none had responded with a cluster when the call began.
+    async fn compare_with_others(
+        &self,
+        node: &Endpoint,
+        response: &Response,
+        asked_at: Instant,
+        deadline: Instant,
+    ) -> Result<(), AttemptError> {
+        let first = FirstResponse { node, response, latency: asked_at.elapsed() };
+        self.compare_endpoints(Some(first), deadline).await.map_err(AttemptError::temporary)
     }
 
     /// Asks `node` for its cluster's name, and returns the cluster id that `request` must carry. Only a read can get none.
@@ -87,7 +100,7 @@ impl Client {
             timeout_factor: request.timeout_factor,
             ..Request::get(path.to_owned())
         };
-        let liveness = ask("/livez");
+        let (liveness, started) = (ask("/livez"), Instant::now());
         let mut response = self.send_name_request(node, &liveness, deadline).await?;
         let name = match read_name(&response) {
             Some(name) => name,
@@ -112,6 +125,7 @@ impl Client {
             return if request.is_write { Err(AttemptError::temporary(waiting)) } else { Ok(None) };
         };
         if !settings.inspects_one_node {
+            self.compare_with_others(node, &response, started, deadline).await?;
             self.follow_named(&sighting);
             if self.cluster_id() != Some(sighting.id) {
                 return Err(self.reject_foreign_response(node, &liveness, response, deadline).await);
@@ -138,7 +152,12 @@ impl Client {
         }
     }
 
-    async fn send_check(&self, node: &Endpoint, request: &Request, deadline: Instant) -> Result<Response, SendError> {
+    pub(super) async fn send_check(
+        &self,
+        node: &Endpoint,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<Response, SendError> {
         // The limit keeps a retry that waits for this check within the time for which the cluster deduplicates it.
         let left = deadline.saturating_duration_since(Instant::now()).min(REFRESH_INTERVAL);
         let first_byte =
@@ -147,6 +166,6 @@ impl Client {
     }
 }
 
-fn read_name(response: &Response) -> Option<String> {
+pub(super) fn read_name(response: &Response) -> Option<String> {
     Some(percent_decode_str(response.header_text(header::CLUSTER_NAME)?).decode_utf8_lossy().into_owned())
 }

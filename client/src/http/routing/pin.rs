@@ -1,7 +1,7 @@
 //! Pins a client to one cluster.
 //!
-//! The client takes the cluster id from the registry's bootstrap record, or else from most of its configured endpoints,
-//! or else from the first response. It sends the id with every request, so a node of another cluster rejects the
+//! The client takes the cluster id from the registry's bootstrap record, or else from [a vote](super::comparison) of its
+//! endpoints, or else from the first response. It sends the id with every request, so a node of another cluster rejects the
 //! request without acting on it.
 //!
 //! [`Lineage`] decides when the client moves to another cluster. `testdata/takeovers.txt` has the cases, for the Python
@@ -20,7 +20,6 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
-use super::discovery::MEMBERS_TIMEOUT;
 use super::routes::Endpoint;
 use crate::api::registry::Cluster;
 use crate::api::takeover::{Lineage, MAX_REMEMBERED, Sighting};
@@ -30,8 +29,6 @@ use crate::http::error::Error;
 use crate::http::registry::Registry;
 use crate::http::transport::Response;
 
-/// The fewest endpoints among which a foreign node can be outvoted.
-const MIN_ENDPOINTS_TO_COMPARE: usize = 3;
 /// How long the client waits for the other registries once it has one record. A registry in a lost site costs this much.
 const OTHER_REGISTRIES_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -39,7 +36,7 @@ const OTHER_REGISTRIES_TIMEOUT: Duration = Duration::from_millis(200);
 #[derive(Debug, Default)]
 pub(crate) struct ClusterPin {
     state: Mutex<State>,
-    /// Set once the registries or the endpoints have been asked for the cluster's id.
+    /// Set once the registries have been asked for the cluster's id.
     first_lookup: OnceCell<()>,
 }
 
@@ -103,38 +100,17 @@ impl Client {
         check_same_cluster(unreported.or(used_so_far), Some(new))
     }
 
-    /// Finds out which cluster to use, once, before the first call. The lookup may use at most half of the time until
-    /// `deadline`.
-    pub(crate) async fn pin_cluster(&self, deadline: Instant) {
-        let lookup = async {
-            if !self.follow_registries().await
-                && let Some(sighting) = self.find_cluster_of_most_endpoints().await
-            {
-                self.follow(&sighting);
-            }
-        };
+    /// Finds out which cluster to use, unless that is known. The registries are asked only once, for at most half of the
+    /// time until `deadline`.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the endpoints tie between unrelated clusters.
+    pub(crate) async fn pin_cluster(&self, deadline: Instant) -> Result<(), Error> {
         let now = Instant::now();
-        let limited = async { timeout_at(now + (deadline - now) / 2, lookup).await.unwrap_or_default() };
-        self.shared.pin.first_lookup.get_or_init(|| limited).await;
-    }
-
-    /// Returns the cluster to which a majority of the endpoints belongs, without waiting for the other endpoints.
-    async fn find_cluster_of_most_endpoints(&self) -> Option<Sighting> {
-        let endpoints = self.lock_routes().endpoints();
-        if endpoints.len() < MIN_ENDPOINTS_TO_COMPARE {
-            return None;
-        }
-        let mut probes = FuturesUnordered::from_iter(endpoints.iter().map(|endpoint| self.probe_briefly(endpoint)));
-        let mut seen = Vec::new();
-        while let Some(response) = probes.next().await {
-            seen.extend(response.filter(|it| !self.has_other_name(it)).as_ref().and_then(read_sighting));
-            // An endpoint that has failed does not count, but one that may still respond does.
-            let count = |id: Uuid| seen.iter().filter(|it| it.id == id).count();
-            if let Some(at) = seen.iter().position(|it| count(it.id) * 2 > seen.len() + probes.len()) {
-                return Some(seen.swap_remove(at));
-            }
-        }
-        None
+        let lookup =
+            async { timeout_at(now + (deadline - now) / 2, self.follow_registries()).await.unwrap_or_default() };
+        self.shared.pin.first_lookup.get_or_init(|| lookup).await;
+        self.compare_endpoints(None, deadline).await
     }
 
     /// Learns from a node's response, and returns whether the client may use it. `meant_for` is the cluster that the
@@ -174,11 +150,6 @@ impl Client {
         }
     }
 
-    /// Like [`Self::probe`], but gives up on a slow name server too, because a call is waiting.
-    async fn probe_briefly(&self, endpoint: &Endpoint) -> Option<Response> {
-        timeout_at(Instant::now() + MEMBERS_TIMEOUT, self.probe(endpoint)).await.ok()?
-    }
-
     /// Fetches the cluster's bootstrap record from `registry`. Returns `None` if the registry does not respond or has
     /// no record.
     pub(crate) async fn fetch_bootstrap_record(&self, registry: &Registry) -> Result<Option<Sighting>, Dispute> {
@@ -194,8 +165,7 @@ impl Client {
     }
 
     /// Pins the client to the cluster that the first registry records, or to a successor that another registry knows.
-    /// Returns whether the client now uses a recorded cluster.
-    pub(crate) async fn follow_registries(&self) -> bool {
+    pub(crate) async fn follow_registries(&self) {
         let fetch = async |(order, url): (usize, &Endpoint)| {
             let registry = Registry::with_transport(url.clone(), self.shared.transport.clone());
             Some((order, self.fetch_bootstrap_record(&registry).await.ok()??))
@@ -216,7 +186,6 @@ impl Client {
             self.follow_named(&record);
             is_recorded |= self.cluster_id() == Some(record.id);
         }
-        is_recorded
     }
 
     /// Like [`Self::follow`], for a cluster that is known to have the configured name.

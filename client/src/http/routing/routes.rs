@@ -5,6 +5,7 @@
 //! revision that the client read from it. Each client starts at a random node. Writes go to the leader if it is known,
 //! because other nodes forward them. For the same reason, requests to the ring go to the first owner of their key.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,6 +88,11 @@ impl Routes {
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         let (before, after) = self.known.split_at(self.current.min(self.known.len()));
         after.iter().chain(before).map(|known| known.endpoint.clone()).collect()
+    }
+
+    /// Returns the addresses that the user has configured, each once.
+    pub(crate) fn configured_endpoints(&self) -> BTreeSet<Endpoint> {
+        self.known.iter().filter(|known| known.is_configured).map(|known| known.endpoint.clone()).collect()
     }
 
     /// Returns the best address for a request. If all addresses are in backoff, returns the address whose backoff ends

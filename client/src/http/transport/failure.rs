@@ -14,9 +14,12 @@ use crate::http::error::{Error, FailedAttempt};
 pub(crate) struct SendError {
     /// Whether the request certainly reached no node.
     pub(crate) unsent: bool,
+    /// Whether a server has got a preliminary request, so that the address may be right although nothing was sent.
+    pub(crate) has_reached_server: bool,
     /// Whether a step timed out that may succeed with more time.
     pub(crate) is_slow: bool,
     pub(crate) kind: FailureKind,
+    is_login_withheld: bool,
     reason: String,
 }
 
@@ -33,7 +36,22 @@ pub(super) enum Step {
 
 impl SendError {
     pub(super) fn new(kind: FailureKind, unsent: bool, reason: impl Into<String>) -> Self {
-        Self { unsent, is_slow: false, reason: reason.into(), kind }
+        Self {
+            unsent,
+            is_slow: false,
+            reason: reason.into(),
+            kind,
+            has_reached_server: false,
+            is_login_withheld: false,
+        }
+    }
+
+    /// Returns the error for a node that may not get the login.
+    pub(super) fn withheld_login() -> Self {
+        let reason = "the password or token was not sent, because this is neither a given endpoint nor a member that one \
+                      names, and anyone may be able to add a node to a registry; name a node as an endpoint (-e), or \
+                      give the cluster a secret and the client its CA or a profile";
+        Self { is_login_withheld: true, ..Self::new(FailureKind::Credentials, true, reason) }
     }
 
     /// Picks the error for a name. An address that refuses connections must not hide what is wrong with another.
@@ -43,12 +61,13 @@ impl SendError {
     }
 
     pub(super) fn before_sending(self) -> Self {
-        Self { unsent: true, ..self }
+        Self { unsent: true, has_reached_server: !self.unsent, ..self }
     }
 
     pub(crate) fn into_error(self, endpoint: &str, writes: bool) -> Error {
         let outcome = if writes && !self.unsent { Outcome::Unknown } else { Outcome::NotApplied };
-        let attempt = FailedAttempt { endpoint: endpoint.to_owned(), reason: self.reason, kind: self.kind };
+        let Self { reason, kind, is_login_withheld, .. } = self;
+        let attempt = FailedAttempt { endpoint: endpoint.to_owned(), reason, kind, is_login_withheld };
         Error::NoResponse { outcome, tried: vec![attempt] }
     }
 }
@@ -56,7 +75,7 @@ impl SendError {
 impl Step {
     pub(super) fn timed_out(self) -> SendError {
         let reason = format!("timed out {}", self.describe());
-        SendError { unsent: self < Self::Send, is_slow: self != Self::Connect, kind: FailureKind::Timeout, reason }
+        SendError { is_slow: self != Self::Connect, ..SendError::new(FailureKind::Timeout, self < Self::Send, reason) }
     }
 
     /// Returns an error with the message of the innermost cause, such as "connection refused".

@@ -4,9 +4,11 @@ mod activity;
 pub(crate) mod descriptors;
 mod failure;
 mod incoming;
+mod login;
 mod outgoing;
 mod pool;
 mod probe;
+mod recipients;
 mod resolver;
 pub(crate) mod target;
 #[cfg(test)]
@@ -14,7 +16,7 @@ mod tests;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,6 +35,7 @@ pub(crate) use self::failure::SendError;
 use self::failure::Step;
 pub(crate) use self::incoming::ResponseBody;
 use self::pool::{NEXT_ADDRESS_DELAY, Pool};
+use self::recipients::Recipients;
 use self::resolver::{Lookup, system_lookup};
 use self::target::{append_query_param, trial_path};
 use crate::api::{ErrorBody, ErrorCode, FailureKind, Outcome, header};
@@ -68,6 +71,7 @@ pub(crate) struct Transport {
     registries_need_tls: bool,
     /// The value of the `Authorization` header.
     authorization: Arc<Mutex<Option<HeaderValue>>>,
+    pub(crate) recipients: Arc<Recipients>,
 }
 
 /// A client's credentials at one moment, for noticing that they have been replaced.
@@ -240,6 +244,7 @@ impl Transport {
             nodes_need_tls: credentials.requires_tls(),
             registries_need_tls: credentials.issuer.is_some(),
             authorization: Arc::new(credentials.login.as_ref().map(Login::to_header_value).transpose()?.into()),
+            recipients: Arc::new(Recipients::new(credentials.ca.is_some() || credentials.issuer.is_some())),
         })
     }
 
@@ -249,15 +254,19 @@ impl Transport {
     }
 
     pub(crate) fn set_login(&self, login: &Login) -> Result<(), Error> {
-        *self.authorization.lock().unwrap_or_else(PoisonError::into_inner) = Some(login.to_header_value()?);
+        *self.lock_authorization() = Some(login.to_header_value()?);
         Ok(())
     }
 
     pub(crate) fn login(&self) -> CurrentLogin {
         CurrentLogin {
-            authorization: self.authorization.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            authorization: self.lock_authorization().clone(),
             certificate: self.certificate().map(|current| current.cert.clone()),
         }
+    }
+
+    fn lock_authorization(&self) -> MutexGuard<'_, Option<HeaderValue>> {
+        self.authorization.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the certificate from the profile or the files, as new connections present it.
@@ -336,8 +345,10 @@ impl Transport {
             limits.response = if request.is_write { DEDUP_WINDOW } else { timeouts.last_byte };
         }
         let pool = self.pool(endpoint);
+        self.look_for_member(endpoint, request, limits.deadline).await;
         let (address, response) = self.send_to_best(&pool, request, limits).await?;
         if response.status != StatusCode::MISDIRECTED_REQUEST {
+            self.learn_members(request, &response);
             return Ok(response);
         }
         Ok(Box::pin(self.bypass_foreign_node(&pool, address, request, limits)).await?.unwrap_or(response))
@@ -454,13 +465,7 @@ impl Transport {
         if request.activity.is_awaiting(address) {
             pool.close_idle(address);
         }
-        let exchange = request.activity.begin(pool.clone(), address);
-        let result = match self.check_proxy(&exchange, &request.target, limits).await {
-            Ok(None) => Box::pin(self.send_and_receive(&exchange, request, limits)).await,
-            Ok(Some(refusal)) => Ok(refusal),
-            Err(error) => Err(error.before_sending()),
-        };
-        request.activity.end(&exchange);
+        let result = Box::pin(self.send_with_login(pool, address, request, limits)).await;
         match &result {
             Ok(response) if response.shows_working_server() => pool.resolver.prefer(address),
             Ok(_) | Err(_) => pool.resolver.avoid(address),
@@ -471,6 +476,25 @@ impl Transport {
         result
     }
 
+    /// Sends `request` as a part of its call's activity.
+    async fn exchange(
+        &self,
+        pool: &Arc<Pool>,
+        address: SocketAddr,
+        request: &Request,
+        login: Option<&HeaderValue>,
+        limits: StepLimits,
+    ) -> Result<Response, SendError> {
+        let exchange = request.activity.begin(pool.clone(), address);
+        let result = match self.check_proxy(&exchange, &request.target, login, limits).await {
+            Ok(None) => Box::pin(self.send_and_receive(&exchange, request, login, limits)).await,
+            Ok(Some(refusal)) => Ok(refusal),
+            Err(error) => Err(error.before_sending()),
+        };
+        request.activity.end(&exchange);
+        result
+    }
+
     /// Behind a proxy that decodes paths, a key with line breaks could end the request before `Muster-Path`. So such a
     /// key follows a trial request for no cluster, which a node refuses with 421, or with 400 if its path was decoded.
     /// Returns the response to a trial that has failed.
@@ -478,11 +502,12 @@ impl Transport {
         &self,
         exchange: &Arc<Exchange>,
         target: &str,
+        login: Option<&HeaderValue>,
         limits: StepLimits,
     ) -> Result<Option<Response>, SendError> {
         let Some(path) = trial_path(target) else { return Ok(None) };
         let trial = Request { cluster: Some(Uuid::nil()), ..Request::get(path) };
-        let response = Box::pin(self.send_and_receive(exchange, &trial, limits)).await?;
+        let response = Box::pin(self.send_and_receive(exchange, &trial, login, limits)).await?;
         if response.status.is_success() {
             return Err(SendError::new(FailureKind::Other, true, "this is not a node"));
         }
@@ -493,11 +518,12 @@ impl Transport {
         &self,
         exchange: &Arc<Exchange>,
         request: &Request,
+        login: Option<&HeaderValue>,
         limits: StepLimits,
     ) -> Result<Response, SendError> {
         let pool = &exchange.pool;
         let http = pool.client(exchange.address, limits).map_err(|error| Step::Connect.failed(&error))?;
-        let call = self.encode(&http, &pool.endpoint, request, limits);
+        let call = Self::encode(&http, &pool.endpoint, request, login, limits);
         let mut raw = outgoing::send(call, request, exchange, limits).await?;
         let (status, headers) = (raw.status(), std::mem::take(raw.headers_mut()));
         let body = ResponseBody::new(raw, exchange.clone());
@@ -512,10 +538,10 @@ impl Transport {
 
     /// Completes a request that is about to be sent.
     fn encode(
-        &self,
         http: &reqwest::Client,
         endpoint: &str,
         request: &Request,
+        login: Option<&HeaderValue>,
         limits: StepLimits,
     ) -> reqwest::RequestBuilder {
         let mut target = request.target.clone();
@@ -538,8 +564,8 @@ impl Transport {
             .header(header::CLIENT, HeaderValue::from_static("1"))
             .header(header::PATH, target)
             .headers(request.headers.clone());
-        if let Some(authorization) = &*self.authorization.lock().unwrap_or_else(PoisonError::into_inner) {
-            call = call.header(AUTHORIZATION, authorization);
+        if let Some(login) = login {
+            call = call.header(AUTHORIZATION, login);
         }
         if let Some(cluster) = request.cluster {
             call = call.header(header::CLUSTER, cluster.to_string());

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep_until};
 use super::activity::{Exchange, Progress};
 use super::failure::{SendError, Step};
 use super::{Request, StepLimits};
+use crate::api::FailureKind;
 
 /// A body is sent in pieces of this size.
 pub(super) const PIECE: usize = 16 << 10;
@@ -84,7 +85,9 @@ pub(super) async fn send(
     };
     let step = exchange.progress().step.take().unwrap_or(Step::Wait);
     Err(match error {
-        Some(error) if error.is_builder() => Step::Send.failed(&error).before_sending(),
+        Some(error) if error.is_builder() => {
+            SendError::new(FailureKind::Other, true, Step::Send.failed(&error).to_string())
+        }
         Some(error) if error.is_connect() && error.is_timeout() => connect_step.timed_out(),
         Some(error) if error.is_connect() && exchange.pool.has_tls => Step::Handshake.failed(&error),
         Some(error) if error.is_connect() => Step::Connect.failed(&error),

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use rustls::ClientConfig;
 use tokio::time::Instant;
 
 use super::StepLimits;
+use super::login::Gate;
 use super::resolver::{Lookup, Resolver};
 
 /// How long an address may take before the next address of its name is tried too, as in RFC 8305.
@@ -33,6 +35,8 @@ struct AddressClient {
     http: reqwest::Client,
     connect_timeout: Duration,
     last_used: Instant,
+    /// See [`Gate::is_cleared`].
+    is_cleared: Arc<AtomicBool>,
 }
 
 impl Pool {
@@ -54,6 +58,18 @@ impl Pool {
         self.lock_clients().contains_key(&address)
     }
 
+    /// Returns whether the open connections to this address may carry a login in plain text.
+    pub(super) fn is_cleared(&self, address: SocketAddr) -> bool {
+        self.lock_clients().get(&address).is_some_and(|client| client.is_cleared.load(Ordering::Relaxed))
+    }
+
+    /// Records that the server at this address needs no TLS.
+    pub(super) fn mark_cleared(&self, address: SocketAddr) {
+        if let Some(client) = self.lock_clients().get(&address) {
+            client.is_cleared.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Returns a client that connects only to this address.
     pub(super) fn client(&self, address: SocketAddr, limits: StepLimits) -> reqwest::Result<reqwest::Client> {
         let connect_timeout = if self.has_tls { limits.handshake } else { limits.connect };
@@ -73,11 +89,17 @@ impl Pool {
         // retry, when the ring no longer deduplicates the write.
         #[cfg(target_os = "linux")]
         let builder = builder.tcp_user_timeout(limits.delivery);
-        let http = builder.build()?;
+        let is_cleared = Arc::<AtomicBool>::default();
+        let shared = is_cleared.clone();
+        let gate = tower_layer::layer_fn(move |connector| Gate { connector, is_cleared: shared.clone() });
+        let http = if self.has_tls { builder } else { builder.connector_layer(gate) }.build()?;
         // The name may have moved here, and its former addresses need no idle connections.
         let addresses = self.resolver.addresses();
         clients.retain(|known, _| addresses.contains(known));
-        clients.insert(address, AddressClient { http: http.clone(), connect_timeout, last_used: Instant::now() });
+        clients.insert(
+            address,
+            AddressClient { http: http.clone(), connect_timeout, last_used: Instant::now(), is_cleared },
+        );
         Ok(http)
     }
 

@@ -42,3 +42,39 @@ async fn a_command_for_staging_leaves_production_alone() {
     assert_eq!(production.everything(0, "app/").await["app/k"], b"precious");
     assert_eq!(staging.everything(0, "app/").await["app/k"], b"5");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn endpoints_of_two_clusters_are_refused() {
+    let (one, other) = tokio::join!(Cluster::start(1), Cluster::start(1));
+    let both = format!("{},{}", one.endpoint(0), other.endpoint(0));
+    let ids = [one.status(0).await, other.status(0).await].map(|status| status.cluster_id.unwrap().to_string());
+    let commands = [
+        "put k v",
+        "put k v --no-discovery",
+        "put k v --cluster muster",
+        "ring put k v",
+        "get k",
+        "watch k",
+        "lock job -- true",
+        "status",
+        "wait leader",
+        "dashboard",
+        "bench",
+        &format!("import --from-etcd {}", one.endpoint(0)),
+    ];
+    for command in commands {
+        let args = [vec!["-e", &both], command.split(' ').collect()].concat();
+        let refused = muster(&args).await.exits(2).err;
+        for part in ids.iter().map(String::as_str).chain(both.split(',')) {
+            assert!(refused.contains(part), "{command}: {refused}");
+        }
+    }
+    let doctor = muster(&["-e", &both, "--timeout", "2s", "doctor"]).await.exits(1).out;
+    assert!(doctor.contains("several_clusters"), "{doctor}");
+    assert!(one.everything(0, "").await.is_empty() && other.everything(0, "").await.is_empty());
+
+    // A silent endpoint does not vote.
+    other.nodes[0].process.pause();
+    muster(&["-e", &both, "put", "k", "v"]).await.exits(0);
+    assert_eq!(one.everything(0, "").await["k"], b"v");
+}

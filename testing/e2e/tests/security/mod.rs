@@ -3,6 +3,7 @@
 mod denials;
 mod hostile;
 mod keys;
+mod logins;
 mod networks;
 mod packets;
 mod profiles;

@@ -294,7 +294,7 @@ class Call:
             if error.cause in (Cause.SLOW, Cause.CONNECT_TIMEOUT):
                 _increment(self._timeouts, attempt.endpoint)
             # Certificates that have worked before may be in the middle of a rotation.
-            elif error.cause is Cause.CERTIFICATE and not self._cluster.has_responded:
+            elif error.cause is Cause.CREDENTIALS and not self._cluster.has_responded:
                 _increment(self._rejections, attempt.endpoint)
         else:
             self._maybe_applied |= error.maybe_applied

@@ -1,6 +1,6 @@
 """What a client knows about its cluster.
 
-A client is pinned to one cluster. It takes the id from a registry, from most of its endpoints or from the first
+A client is pinned to one cluster. It takes the id from a registry, from a vote of its endpoints or from the first
 response, and sends it with every request, so that a node of another cluster rejects the request without acting on it.
 It moves only to a successor of its cluster, or to a cluster that a registry records and lists a node of. It never
 returns to a cluster that it knows to be replaced. `client/testdata/takeovers.txt` has the cases.
@@ -15,6 +15,7 @@ from .messages import Request, Response
 from .routes import Routes
 from .session import Session
 from .settings import Settings
+from .votes import Vote
 
 logger = logging.getLogger("muster_client")
 
@@ -54,6 +55,7 @@ class Cluster:
         named_id: The last cluster that a registry or a node has confirmed to have the configured name.
         may_be_rolled_back: Whether a node has failed to reach `revision`, and no check of the cluster has begun.
         has_responded: Whether any node has ever responded. If none has, the addresses are probably wrong.
+        votes: The latest vote of each endpoint, which counts until the client is pinned.
     """
 
     def __init__(self, settings: Settings, random: Random) -> None:
@@ -66,6 +68,7 @@ class Cluster:
         self.revision = 0
         self.may_be_rolled_back = False
         self.has_responded = False
+        self.votes: dict[str, Vote] = {}
         self._replaced: set[str] = set()
         self._was_served = False
         # The clusters that the client has left before any had served it. Nothing that it has seen can be lost.
@@ -90,6 +93,7 @@ class Cluster:
         self.named_id = parent.named_id
         self.revision = parent.revision
         self.has_responded = parent.has_responded
+        self.votes = parent.votes
         self._replaced = parent._replaced
         self._was_served = parent._was_served
 
@@ -197,7 +201,9 @@ class Cluster:
 
         The endpoints may belong to different clusters, and each would apply a copy of a write that names none.
         """
-        return request.cluster_id is None and request.writes and len(self.routes.endpoints) > 1
+        if request.cluster_id is not None:
+            return False
+        return len(set(self.settings.endpoints)) > 1 or (request.writes and len(self.routes.endpoints) > 1)
 
     def check_not_replaced(self, used_id: str | None, *, in_background: bool) -> None:
         """Raises `ClusterReplacedError` if an operation has so far used another cluster than the current one.

@@ -18,6 +18,9 @@ from .codec import MALFORMED, Json
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
+NO_CLUSTER = "00000000-0000-0000-0000-000000000000"
+"""The id of no cluster, so that every node refuses the request."""
+
 _ETAG = re.compile(rb'(?:W/)?"([0-9]+)(?:-[a-z]+)?"')
 _JSON = json.JSONDecoder()
 _ERROR_CLASSES: dict[str, type[MusterError]] = {
@@ -58,8 +61,8 @@ class Cause(Enum):
     """A step timed out that may succeed with more time."""
     CONNECT_TIMEOUT = auto()
     """The TCP handshake timed out, so the network is slow or the address is wrong."""
-    CERTIFICATE = auto()
-    """One side has rejected the other side's certificate."""
+    CREDENTIALS = auto()
+    """One side has rejected the other side's certificate, or the server may not get the login."""
     DESCRIPTORS = auto()
     """This process has no file descriptor left, which is no node's fault."""
     OTHER = auto()

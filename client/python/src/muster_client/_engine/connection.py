@@ -71,6 +71,7 @@ class Connection:
         is_complete: Whether the whole response has arrived.
         sent_at: When the last piece of the request was passed to the socket.
         status: The status of the response, or 0 until its head is complete.
+        takes_login: Whether the server may get the login on this connection.
     """
 
     channel: Channel
@@ -88,6 +89,7 @@ class Connection:
         self.is_complete = True
         self.sent_at = 0.0
         self.status = 0
+        self.takes_login = False
         self.headers: dict[bytes, bytes] = {}
         self._server_name = server_name
         self._url = urlsplit(endpoint)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from .. import _grammar
+from .._core.recipients import Recipients
 from .._core.settings import Settings
 from ..errors import InvalidArgumentError
 from .tasks import now
@@ -28,6 +29,7 @@ class Credentials:
 
     Attributes:
         authorization: The `Authorization` header for nodes. Registries never get it.
+        recipients: The nodes that may get that header.
 
     Raises:
         InvalidArgumentError: A file cannot be used.
@@ -35,6 +37,7 @@ class Credentials:
 
     def __init__(self, settings: Settings, authorization: str | None) -> None:
         self.authorization = authorization
+        self.recipients = Recipients(settings.endpoints, has_own_ca=settings.ca is not None)
         self._settings = settings
         self._contexts = _Reloading([settings.ca, settings.cert, settings.cert_key], self._load_contexts)
 

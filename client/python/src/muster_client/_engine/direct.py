@@ -56,8 +56,10 @@ class DirectCall:
             return False
         started = now()
         endpoint = engine.cluster.routes.pick_usable(started, to_leader=request.to_leader)
-        connection = self._connection = engine.transport.lend_connection(endpoint, request) if endpoint else None
-        if connection is None:
+        authorization = engine.credentials.authorization
+        if endpoint:
+            self._connection = engine.transport.lend_connection(endpoint, request, has_login=bool(authorization))
+        if (connection := self._connection) is None:
             self.close()
             return False
         call = self._call = Call(request, engine.cluster, started, engine.transport.count_addresses)
@@ -70,7 +72,7 @@ class DirectCall:
         self.deadline = call.deadline
         connection.exchange = Exchange(connection.endpoint, connection.address)
         attempt.activity.exchanges.append(connection.exchange)
-        connection.prepare(attempt.request, engine.credentials.authorization)
+        connection.prepare(attempt.request, authorization)
         return True
 
     def wait(self) -> None:

@@ -19,7 +19,7 @@ from .._core.codec import MALFORMED, Json
 from .._core.messages import Cause, NoResponseError, Request, Response
 from .._core.settings import parse_discovered_endpoint
 from ..errors import AuthenticationError, MusterError, PermissionDeniedError, UnavailableError
-from .tasks import TimeLimitError, abandon, first_success, now, race, spawn
+from .tasks import TimeLimitError, first_success, now, race, spawn
 from .transport import Transport
 
 T = TypeVar("T")
@@ -36,8 +36,6 @@ LATE_REGISTRY_SHARE = 0.25
 START_PAUSE = 0.25
 """The pause between searches while a call waits for the first node to register."""
 CONCURRENT_PROBES = 32
-MIN_ENDPOINTS_TO_COMPARE = 3
-"""The fewest endpoints among which a foreign node can be outvoted."""
 
 _LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 
@@ -55,12 +53,12 @@ class Discovery:
         self._registry_failures: dict[str, MusterError] = {}
 
     async def prepare_call(self, timeout: float) -> None:
-        """Finds the cluster's id before the first call, and asks the registries for nodes whenever none is known.
+        """Asks the registries for the cluster's id before the first call, and for nodes whenever none is known.
 
         Raises:
             UnavailableError: No node is known.
         """
-        if not self._settings.registries and len(self._settings.endpoints) < MIN_ENDPOINTS_TO_COMPARE:
+        if not self._settings.registries:
             return
         deadline = now() + timeout
         has_nodes = bool(self._cluster.routes.endpoints)
@@ -70,10 +68,10 @@ class Discovery:
         while True:
             if self._first_lookup is None or (self._first_lookup.done() and not self._cluster.routes.endpoints):
                 # The search ends a little earlier than the call, which can then report the step that timed out.
-                self._first_lookup = spawn(self._find_cluster((deadline - now()) * 0.98))
+                self._first_lookup = spawn(self._search_registries((deadline - now()) * 0.98))
             if has_nodes:
                 # The call can do without the registries, so it soon stops waiting for them, and so do later calls.
-                sources = len(self._settings.registries) or 1
+                sources = len(self._settings.registries)
                 self._pin_deadline = min(self._pin_deadline, now() + TIMEOUT * sources)
                 deadline = min(now() + timeout / 2, self._pin_deadline)
             if not self._first_lookup.done():
@@ -179,27 +177,6 @@ class Discovery:
         started_at, task = self._searches.get(kind, (-math.inf, None))
         return at - started_at >= interval and (task is None or task.done())
 
-    async def _find_cluster(self, timeout: float) -> None:
-        """Pins the client to the recorded cluster, or else to the cluster of a majority of its endpoints."""
-        if self._settings.registries:
-            await self._search_registries(timeout)
-        if self._cluster.id or len(self._settings.endpoints) < MIN_ENDPOINTS_TO_COMPARE:
-            return
-        pending = {spawn(self._probe(endpoint)) for endpoint in self._settings.endpoints}
-        seen: list[Sighting] = []
-        try:
-            while pending and not self._cluster.id:
-                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-                seen += filter(None, map(Sighting.from_response, filter(None, (probe.result() for probe in done))))
-                # An endpoint that has failed does not count, but one that may still respond does.
-                ids = [it.cluster_id for it in seen]
-                for sighting in seen:
-                    if 2 * ids.count(sighting.cluster_id) > len(ids) + len(pending):
-                        self._cluster.follow(sighting)
-        finally:
-            for probe in pending:
-                abandon(probe)
-
     async def _search_registries(self, timeout: float) -> None:
         """Adds the nodes of the first registry that lists any. A slow registry does not hold up the next."""
         deadline = now() + timeout
@@ -251,7 +228,9 @@ class Discovery:
         self._cluster.random.shuffle(nodes)
         nodes.sort(key=lambda node: node["cluster_id"] is None)
         listed = {self._registered_endpoint(node): node["id"] for node in nodes}
-        return await self._find_published_node(registry, listed) | listed
+        listed = await self._find_published_node(registry, listed) | listed
+        self._transport.recipients.add_registered(registry, listed)
+        return listed
 
     def _registered_endpoint(self, node: Json) -> str:
         address = node["http"]
@@ -297,6 +276,7 @@ class Discovery:
             logger.debug("failed to list the members: %s", error)
             return
 
+        self._transport.recipients.add_members(endpoint, listed)
         # An address inside Docker may be unreachable, and calls would time out on it although another address works.
         unverified = [address for address in listed if not routes.is_healthy(address)]
         reachable = dict(listed)
@@ -313,15 +293,6 @@ class Discovery:
             return await self._send(endpoint, request)
         except MusterError:
             return None
-
-    async def _probe(self, endpoint: str) -> Response | None:
-        """Returns the response of `endpoint` to `/livez`, unless it has none or has the wrong cluster name."""
-        try:
-            response = await race(self._fetch(endpoint, Request(path="/livez", decode=Response.json)), timeout=TIMEOUT)
-        except (MusterError, TimeLimitError):
-            return None
-        has_other_name = response.cluster_name not in (None, self._settings.cluster)
-        return None if has_other_name and self._settings.checks_cluster_name else response
 
     async def _send(self, endpoint: str, request: Request[T]) -> T:
         return (await self._fetch(endpoint, request)).decode(request)

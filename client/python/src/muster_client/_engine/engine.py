@@ -13,6 +13,7 @@ from .._core.cluster import Cluster, Sighting
 from .._core.messages import Kind, Request, Response
 from .._core.settings import Settings
 from ..errors import ClosedError, MusterError, UnavailableError
+from .comparison import Comparison
 from .connection import PIECE, Connection
 from .credentials import Credentials
 from .discovery import Discovery
@@ -54,6 +55,7 @@ class Engine:
         self.cluster = Cluster(settings, SystemRandom())
         self.transport = Transport(settings, credentials, self.thread)
         self.discovery = Discovery(self.cluster, self.transport)
+        self.comparison = Comparison(self.cluster, self.transport)
         self.resources: set[Resource] = set()
         self.direct_calls: set[weakref.ref[Any]] = set()
         self.heartbeats = Heartbeats(self.cluster, self.transport)
@@ -186,6 +188,7 @@ class Engine:
                 running[spawn(send(begun))] = begun
             else:
                 await self.discovery.prepare_call(call.deadline - now())
+                await self.comparison.compare(call.deadline)
             while True:
                 if self._is_disconnected:
                     raise ClosedError("the client was closed during the call", maybe_applied=call.maybe_applied)
@@ -235,9 +238,9 @@ class Engine:
     async def _send_attempt(self, attempt: Attempt, begun: Connection | None) -> tuple[Response, Connection | None]:
         deadline = (begun.sent_at if begun else now()) + attempt.timeout
         if not begun and self.cluster.needs_name_check(attempt.request.cluster_id):
-            attempt = await check_cluster_name(self.cluster, self.transport, attempt)
+            attempt = await check_cluster_name(self.cluster, self.transport, self.comparison, attempt)
         elif not begun and self.cluster.needs_id_check(attempt.request):
-            attempt = await add_cluster_id(self.cluster, self.transport, attempt)
+            attempt = await add_cluster_id(self.cluster, self.transport, self.comparison, attempt)
         response, connection = await self.transport.send(attempt, begun)
         if sighting := Sighting.from_response(response):
             self.cluster.follow(sighting)

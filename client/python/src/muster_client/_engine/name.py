@@ -1,4 +1,4 @@
-"""Checks the cluster name that the application has given, or else finds the cluster's id before a first write.
+"""Checks the cluster name that the application has given, or else finds the cluster's id before a first request.
 
     GET /livez --> the node's cluster id and name --> every request carries that id --> other clusters refuse it
 
@@ -12,6 +12,7 @@ from .._core.call import Attempt
 from .._core.cluster import Cluster, Sighting
 from .._core.messages import NoResponseError, Request, Response, WrongNameError
 from ..errors import UnavailableError
+from .comparison import Comparison
 from .tasks import now
 from .transport import Transport
 
@@ -19,13 +20,16 @@ MAX_WAIT = 30.0
 """Keeps a retry that waits for the check within the time for which the cluster deduplicates it."""
 
 
-async def check_cluster_name(cluster: Cluster, transport: Transport, attempt: Attempt) -> Attempt:
+async def check_cluster_name(
+    cluster: Cluster, transport: Transport, comparison: Comparison, attempt: Attempt
+) -> Attempt:
     """Asks the attempt's node for its cluster's name, and returns the attempt with the id of that cluster.
 
     Raises:
         MusterError: The node has another name, or has not told it. The attempt's request was not sent.
     """
-    deadline = now() + attempt.timeout
+    started = now()
+    deadline = started + attempt.timeout
 
     async def ask(request: Request[str], head_timeout: float) -> Response:
         # Without a cluster id, so that the response of any cluster is a success.
@@ -59,19 +63,21 @@ async def check_cluster_name(cluster: Cluster, transport: Transport, attempt: At
     sighting = Sighting.from_response(response)
     if sighting is None:
         raise UnavailableError(f"{attempt.endpoint} has not joined a cluster yet", code="not_ready")
+    await comparison.compare(deadline, response, now() - started)
     cluster.follow_named(sighting)
     if cluster.id != sighting.cluster_id or attempt.request.cluster_id not in (None, cluster.id):
         raise UnavailableError(cluster.describe_foreign_node(response), code="wrong_cluster")
     return replace(attempt, request=replace(attempt.request, cluster_id=cluster.id), timeout=deadline - now())
 
 
-async def add_cluster_id(cluster: Cluster, transport: Transport, attempt: Attempt) -> Attempt:
-    """Returns the attempt with the id of the client's cluster. A client without one takes that of the attempt's node.
+async def add_cluster_id(cluster: Cluster, transport: Transport, comparison: Comparison, attempt: Attempt) -> Attempt:
+    """Returns the attempt with the id of the client's cluster. A client without one chooses now, if the node has one.
 
     Raises:
-        NoResponseError: The node has not responded. The attempt's request was not sent.
+        MusterError: The node has not responded, or the endpoints tie. The attempt's request was not sent.
     """
-    deadline = now() + attempt.timeout
+    started = now()
+    deadline = started + attempt.timeout
     if cluster.id is None:
         request = Request(path="/livez", decode=lambda _: None)
         timeout = min(attempt.timeout, MAX_WAIT)
@@ -83,5 +89,6 @@ async def add_cluster_id(cluster: Cluster, transport: Transport, attempt: Attemp
             error.is_preliminary = True
             raise
         if sighting := Sighting.from_response(response):
+            await comparison.compare(deadline, response, now() - started)
             cluster.follow(sighting)
     return replace(attempt, request=replace(attempt.request, cluster_id=cluster.id), timeout=deadline - now())

@@ -33,9 +33,13 @@ class Pool:
             self._idle.append(connection)
         return connection is not None
 
-    def take(self, endpoint: str, address: str, context: ssl.SSLContext | None) -> Connection | None:
+    def take(
+        self, endpoint: str, address: str, context: ssl.SSLContext | None, *, for_login: bool = False
+    ) -> Connection | None:
         """Removes and returns the newest usable connection to an address. Any thread may call it."""
         for idle in reversed(self._idle):
+            if for_login and not idle.takes_login:
+                continue
             if idle.address == address and idle.endpoint == endpoint and idle.context is context and self._claim(idle):
                 # Nothing reads an idle connection. If the server has closed it, a write would get an unknown outcome.
                 if idle.channel.may_be_readable():

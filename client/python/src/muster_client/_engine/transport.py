@@ -1,4 +1,8 @@
-"""Sends one request to one endpoint, without retries, over a pool of connections."""
+"""Sends one request to one endpoint, without retries, over a pool of connections.
+
+A login goes only to a server that is among the `Recipients`. Without TLS, the client first asks on each new connection
+for `/version`, without the login. A node that wants TLS refuses that with 401, and any other serves it to everyone.
+"""
 
 import errno
 import functools
@@ -10,7 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from .._core.call import Attempt, Exchange
-from .._core.messages import Cause, Kind, NoResponseError, Request, Response
+from .._core.messages import NO_CLUSTER, Cause, Kind, NoResponseError, Request, Response
 from .._core.routes import MAX_ENDPOINTS
 from .._core.settings import Settings
 from . import descriptors
@@ -24,7 +28,6 @@ from .thread import IoThread
 NEXT_ADDRESS_DELAY = 0.25
 """How long connecting may take before the next address of a name is tried too, as in RFC 8305."""
 
-_NO_CLUSTER = "00000000-0000-0000-0000-000000000000"
 _X509_NAME_MISMATCHES = (62, 64)
 _CERTIFICATE_ALERT = re.compile(r"ALERT_\w*(CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR)\w*")
 
@@ -34,6 +37,7 @@ class Transport:
 
     def __init__(self, settings: Settings, credentials: Credentials, thread: IoThread) -> None:
         self.pool = Pool(thread)
+        self.recipients = credentials.recipients
         self._settings = settings
         self._credentials = credentials
         self._connections: weakref.WeakSet[Connection] = weakref.WeakSet()
@@ -59,8 +63,8 @@ class Transport:
         self.pool.close_if(lambda idle: idle.endpoint == endpoint and idle.address not in resolver.addresses)
         return list(resolver.addresses)
 
-    def lend_connection(self, endpoint: str, request: Request[Any]) -> Connection | None:
-        """Returns the idle connection that `send` would use, if the request needs only one piece.
+    def lend_connection(self, endpoint: str, request: Request[Any], *, has_login: bool) -> Connection | None:
+        """Returns the idle connection that `send` would use, if the request needs only one piece and no checks.
 
         Any thread may call it. The caller must put the connection back into the pool, or pass it to the I/O thread.
         """
@@ -68,7 +72,7 @@ class Transport:
         is_simple = len(request.body) <= PIECE and request.kind is not Kind.LONG_POLL and not _has_line_break(request)
         if not is_simple or request.streams or resolver.has_failed or not (addresses := resolver.addresses):
             return None
-        return self.pool.take(endpoint, addresses[0], self._tls_settings(endpoint)[0])
+        return self.pool.take(endpoint, addresses[0], self._tls_settings(endpoint)[0], for_login=has_login)
 
     async def send(self, attempt: Attempt, begun: Connection | None = None) -> tuple[Response, Connection | None]:
         """Returns a node's response. If it is streamed, also returns the connection, which the caller must close.
@@ -80,7 +84,7 @@ class Transport:
         """
         endpoint = attempt.endpoint
         deadline = (begun.sent_at if begun else now()) + attempt.timeout
-        authorization = self._credentials.authorization
+        authorization = None if attempt.request.path == "/livez" else self._credentials.authorization
         if begun:
             begun.attach()
             response, connection = await self._complete(attempt, begun, deadline), begun
@@ -161,16 +165,57 @@ class Transport:
         self, attempt: Attempt, addresses: list[str], authorization: str | None, deadline: float
     ) -> tuple[Response, Connection]:
         """Sends the request to the first address that accepts a connection."""
+        if authorization and attempt.endpoint not in self.recipients:
+            reason = (
+                "the password or token was not sent, because this is neither a given endpoint nor a member that one "
+                "names, and anyone may be able to add a node to a registry; name a node as an endpoint, or give the "
+                "cluster a secret and the client its CA or a profile"
+            )
+            raise NoResponseError(attempt.endpoint, reason, was_sent=False, cause=Cause.CREDENTIALS)
         if _has_line_break(attempt.request):
             response, connection = await self._check_proxy(attempt, addresses, authorization, deadline)
             if response.status != 421:
                 return response, connection
             addresses = [connection.address]
         connection = await self._take_connection(attempt, addresses, deadline)
+        if authorization and not connection.takes_login:
+            if not connection.context:
+                if refusal := await self._check_needs_no_tls(attempt, connection, deadline):
+                    return refusal, connection
+                # This is the same connection, unless the server has closed it or a caller's thread has taken it.
+                connection = await self._take_connection(attempt, [connection.address], deadline)
+            connection.takes_login = True
+        return await self._send_on(connection, attempt, authorization, deadline), connection
+
+    async def _check_needs_no_tls(self, attempt: Attempt, connection: Connection, deadline: float) -> Response | None:
+        """Returns the refusal of a node that wants TLS, or raises `NoResponseError` if the server may want it."""
+        question = replace(attempt, request=Request(path="/version", decode=lambda _: None))
+        try:
+            response = await self._send_on(connection, question, None, deadline)
+        except NoResponseError as error:
+            error.is_preliminary = True
+            raise
+        if response.is_success:
+            return None
+        if response.is_from_node or response.to_error(writes=False).code:
+            return response if response.status == 401 else None
+        # This is how web servers and proxies turn away plain HTTP.
+        if response.status <= 400:
+            reason = f"the server responds to plain HTTP with status {response.status}; use https://"
+            raise NoResponseError(attempt.endpoint, reason, was_sent=False, cause=Cause.CREDENTIALS)
+        if response.status in (502, 503, 504):
+            outage = NoResponseError(attempt.endpoint, f"a proxy responded with {response.status}", was_sent=True)
+            outage.is_preliminary = True
+            raise outage
+        return None
+
+    async def _send_on(
+        self, connection: Connection, attempt: Attempt, authorization: str | None, deadline: float
+    ) -> Response:
         connection.exchange = Exchange(attempt.endpoint, connection.address)
         attempt.activity.exchanges.append(connection.exchange)
         upload = connection.send(attempt, authorization, deadline)
-        return await self._complete(attempt, connection, deadline, upload), connection
+        return await self._complete(attempt, connection, deadline, upload)
 
     async def _complete(
         self, attempt: Attempt, connection: Connection, deadline: float, upload: Awaitable[None] | None = None
@@ -209,7 +254,7 @@ class Transport:
         Behind such a proxy, a key with line breaks could end the real request before `Muster-Path`.
         """
         path = f"/{attempt.request.path.split('/')[1]}/%250A"
-        trial = replace(attempt, request=Request(path=path, decode=lambda _: None, cluster_id=_NO_CLUSTER))
+        trial = replace(attempt, request=Request(path=path, decode=lambda _: None, cluster_id=NO_CLUSTER))
         try:
             return await self._exchange(trial, addresses, authorization, deadline)
         except NoResponseError as error:
@@ -291,10 +336,10 @@ def _describe_failure(endpoint: str, step: Step, error: Exception, *, was_sent: 
             f"the server's certificate is not trusted ({error.verify_message}); check the profile or the CA, "
             "which must be replaced when the secret is rotated"
         )
-        cause = Cause.CERTIFICATE
+        cause = Cause.CREDENTIALS
     elif isinstance(error, ssl.SSLError) and (alert := _CERTIFICATE_ALERT.search(str(error))):
         reason = f"the server rejects the client's certificate ({alert[0]}); check the profile or the certificate"
-        cause = Cause.CERTIFICATE
+        cause = Cause.CREDENTIALS
         # In TLS 1.3, the alert arrives after the client has sent its request, but the server has not read that.
         was_sent = False
     elif isinstance(error, ConnectionRefusedError):
