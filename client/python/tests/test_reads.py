@@ -46,7 +46,8 @@ def test_the_argument_overrides_the_variable_which_overrides_the_profile(
 
 
 def value_response(value: str, *headers: str) -> bytes:
-    return http_response(200, value, "muster-node: n", 'etag: "1"', "muster-create-revision: 1", *headers)
+    node = ["muster-node: n", "muster-cluster: c"]
+    return http_response(200, value, *node, 'etag: "1"', "muster-create-revision: 1", *headers)
 
 
 def test_local_reads_leave_a_node_without_a_leader() -> None:
@@ -55,7 +56,7 @@ def test_local_reads_leave_a_node_without_a_leader() -> None:
             first, other = (one, two) if client.endpoints[0].endswith(one.address) else (two, one)
             started = time.monotonic()
             assert all(client.get("k") for _ in range(20))
-            assert 0 < len(other.requests) <= time.monotonic() - started + 1
+            assert 0 < sum(b"GET /kv" in it for it in other.requests) <= time.monotonic() - started + 1
 
             other.response = value_response("new", "muster-leader: n", "muster-staleness-ms: 1500")
             entry = wait_until(lambda: (entry := client.get("k")) and entry.text == "new" and entry)

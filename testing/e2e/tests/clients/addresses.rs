@@ -71,10 +71,10 @@ async fn endpoints_of_two_clusters_are_refused() {
     }
     let doctor = muster(&["-e", &both, "--timeout", "2s", "doctor"]).await.exits(1).out;
     assert!(doctor.contains("several_clusters"), "{doctor}");
-    assert!(one.everything(0, "").await.is_empty() && other.everything(0, "").await.is_empty());
+    assert!(one.everything(0, "k").await.is_empty() && other.everything(0, "k").await.is_empty());
 
     // A silent endpoint does not vote.
     other.nodes[0].process.pause();
     muster(&["-e", &both, "put", "k", "v"]).await.exits(0);
-    assert_eq!(one.everything(0, "").await["k"], b"v");
+    assert_eq!(one.everything(0, "k").await["k"], b"v");
 }
