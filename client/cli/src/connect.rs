@@ -86,7 +86,11 @@ impl ConnectOptions {
     /// Returns the TLS credentials, without a login.
     pub(crate) fn credentials_without_login(&self) -> Result<Credentials, Error> {
         let mut credentials = Credentials::from_settings(&self.settings);
-        if self.settings.get("profile").is_none() {
+        // Beside a chosen CA and login, an exported secret has nothing to add, and may belong to another cluster.
+        let is_explicit = |setting: Option<&Setting>| setting.is_some_and(|it| it.source.is_explicit());
+        let is_complete = is_explicit(self.settings.get("ca")) && is_explicit(self.settings.login().map(|(_, it)| it));
+        let is_set_aside = is_complete && !is_explicit(self.settings.get("secret"));
+        if self.settings.get("profile").is_none() && !is_set_aside {
             credentials.issuer = self.open_secret_file()?.map(SecretFile::into_issuer);
         }
         Ok(credentials)
@@ -157,8 +161,13 @@ impl ConnectOptions {
     }
 
     /// Returns the first `--endpoint`, or the default endpoint.
-    pub(crate) fn endpoint(&self) -> &str {
-        self.settings.list("endpoint").first().unwrap_or(&DEFAULT_ENDPOINT)
+    pub(crate) fn endpoint(&self) -> Result<&str, Error> {
+        match (self.settings.list("endpoint").first(), self.settings.text("context")) {
+            (Some(first), _) => Ok(first),
+            // The node on this machine may belong to any cluster.
+            (None, Some(context)) => Err(Error::Invalid(format!("the context {context} has no endpoint; give a URL"))),
+            (None, None) => Ok(DEFAULT_ENDPOINT),
+        }
     }
 
     pub(crate) fn timeout(&self) -> Duration {

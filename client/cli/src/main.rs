@@ -174,7 +174,7 @@ async fn run_command(cli: Cli, sources: Sources) -> Result<(), Failure> {
     match command {
         Command::Login(login) => login.run(&connect, sources, output).await,
         Command::Context(context) => context.run(&sources, output),
-        Command::Up(up) => up.run(sources.first("cluster"), output).await,
+        Command::Up(up) => up.run(&sources, output).await,
         Command::Completions(completions) => completions.run(Cli::command()),
         command => run_with_cluster(command, connect.resolve(sources)?, output).await,
     }

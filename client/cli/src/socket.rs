@@ -56,7 +56,7 @@ async fn check_needs_no_tls(address: &str, protocol: &str) -> io::Result<()> {
         Some(b"401") if String::from_utf8_lossy(&response).contains("\"unauthenticated\"") => true,
         // A port of etcd may serve only gRPC.
         _ if protocol == "h2" => !speaks_plain_http2(address).await?,
-        Some(status) => status == b"400" || status.starts_with(b"3"),
+        Some(status) => status != b"401" && status != b"404",
         None => true,
     };
     if needs_tls {

@@ -12,7 +12,8 @@ import pytest
 from muster_client import Client
 
 @pytest.mark.parametrize("run", range(2))
-def test_each_test_has_an_empty_node(muster_client, run):
+def test_each_test_has_an_empty_node(muster_client, run, monkeypatch):
+    monkeypatch.setenv("MUSTER_CONTEXT", "real")
     assert muster_client.increment("visits", timeout=60) == 1
     with Client(timeout=60) as application:
         assert application.get("visits").text == "1"

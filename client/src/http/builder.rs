@@ -54,6 +54,7 @@ impl Default for Builder {
             cluster: CLUSTER.to_owned(),
             checks_cluster_name: false,
             context: None,
+            has_token_of_context: false,
             timeout: TIMEOUT,
             attempt_timeout: ATTEMPT_TIMEOUT,
             connect_timeout: CONNECT_TIMEOUT,

@@ -75,6 +75,7 @@ pub(crate) struct Settings {
     pub(crate) checks_cluster_name: bool,
     /// The name of the context that has supplied the addresses and the credentials.
     pub(crate) context: Option<String>,
+    pub(crate) has_token_of_context: bool,
     pub(crate) timeout: Duration,
     pub(crate) attempt_timeout: Duration,
     pub(crate) connect_timeout: Duration,

@@ -43,7 +43,7 @@ impl Builder {
     ///
     /// # Errors
     /// [`Error::Invalid`] if the file cannot be used. [`Self::build`] checks the values that the code has not overridden.
-    /// It also refuses `MUSTER_SECRET` without a profile, because ignoring it could turn TLS off.
+    /// It also refuses `MUSTER_SECRET` without a certificate, because ignoring it could turn TLS off.
     pub fn from_env() -> Result<Self, Error> {
         Sources::of_client(Layer::new(), &|name| env::var_os(name)).map(Self::from_sources).map_err(Error::Invalid)
     }
@@ -73,6 +73,7 @@ impl Builder {
         }
         self.cluster = settings.text("cluster").map(str::to_owned);
         self.settings.context = settings.text("context").map(str::to_owned);
+        self.settings.has_token_of_context = settings.get("context").is_some() && settings.get("token").is_some();
         if !self.environment.overridden.contains(&"timeout")
             && let Some(Span(timeout)) = settings.parse("timeout").map_err(Error::Invalid)?
         {
@@ -171,8 +172,11 @@ impl Client {
         self.shared.settings.context.as_deref()
     }
 
-    /// Says how to renew the login of a context, if a node has refused it.
+    /// Says how to renew the token of a context, if a node has refused it.
     pub(crate) fn advise_new_login(&self, mut error: Error) -> Error {
+        if !self.shared.settings.has_token_of_context {
+            return error;
+        }
         if let (Error::Refused { code: ErrorCode::Unauthenticated, message, .. }, Some(name)) =
             (&mut error, self.context())
         {

@@ -39,6 +39,8 @@ pub trait Program: CommandFactory + FromArgMatches {
     /// Returns the kind of a key in the configuration file, or `None` if the file must not have it.
     fn kind_of_key(command: &Command, key: &str) -> Option<Kind> {
         let flag = command.get_arguments().find(|flag| flag.get_long() == Some(key) && key != "config")?;
+        // Only a flag with a variable is a setting.
+        flag.get_env()?;
         Some(kind_of::<Self>(flag).unwrap_or(Kind::Name))
     }
 
@@ -85,7 +87,10 @@ pub fn try_parse_for_server<P: Program>(args: impl IntoIterator<Item = OsString>
         Arg::new(long).long(long).env(variable).action(ArgAction::Append).num_args(0..=1).global(true).hide(true)
     });
     let input = Input::collect::<P>(P::command().args(removed), args)?;
-    if let Some(Setting { label, .. }) = REMOVED_FLAGS.iter().find_map(|(long, _)| input.sources.first(long)) {
+    if let Some((long, setting)) = REMOVED_FLAGS.iter().find_map(|(long, _)| Some((long, input.sources.first(long)?))) {
+        // A server has only one file, so its path would just interrupt the sentence.
+        let label =
+            setting.source.file().map_or(setting.label.clone(), |_| format!("`{long}` in the configuration file"));
         let why = format!(
             "{label} is no longer supported, and nothing was started. Replace it with --secret on every node and \
              registry. `muster secret new` creates the file. With a secret, each client needs TLS and a user; see \

@@ -125,7 +125,7 @@ class BaseClient(EngineUser):
             registries=registry_urls,
             cluster=_config.check_cluster_name("muster" if cluster is None else cluster),
             checks_cluster_name=cluster is not None,
-            context=_config.get_text(chosen, "context"),
+            token_context=_config.get_text(chosen, "context") if "token" in chosen else None,
             scheme=scheme,
             discovery=discovery,
             has_implicit_addresses=endpoints is None and registries is None,

@@ -110,7 +110,8 @@ def _choose_certificate(chosen: Layer, layers: Sequence[Layer]) -> _Found | None
     if "ca" in layers[0] and any(key in layers[0] for key in _LOGINS):
         # An exported profile has nothing to add then, and may belong to another cluster.
         layers = [layers[0], *({key: it for key, it in layer.items() if key != "profile"} for layer in layers[1:])]
-    certificate = _find_first(layers, _CERTIFICATES)
+    # An exported secret overrides no other certificate, because it would make the client root.
+    certificate = _find_first(layers, ["profile", "cert", "cert-key"]) or _find_first(layers, ["secret"])
     if certificate and certificate.key == "profile":
         chosen["profile"] = certificate.setting
         # A profile has its own CA, which only an earlier source overrides.

@@ -18,7 +18,7 @@ import subprocess
 import tempfile
 import threading
 import weakref
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
 
 import pytest
@@ -86,12 +86,19 @@ def _divert_clients(endpoint: str) -> Iterator[None]:
     _confine_test_threads()
     stand_ins: dict[Engine, Client] = {}
     find_stand_in = _new_stand_in_finder(endpoint, stand_ins)
+    read_environment = _sources.read_environment
+
+    def read_environment_without_context(variables: Mapping[str, str]) -> tuple[_sources.Layer, _sources.Layer]:
+        # The application may set it again, as `load_dotenv` does, and it would conflict with the test's endpoint.
+        return read_environment({**variables, "MUSTER_CONTEXT": ""})
+
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.startswith("MUSTER_") and name != "MUSTER_BIN_DIR"]:
             patch.delenv(name)
         patch.setenv("MUSTER_ENDPOINT", endpoint)
         # The machine that runs the tests need not have the application's context.
         patch.setattr(_sources, "read_context", lambda _: {"endpoint": _sources.Setting(endpoint, "context", "a test")})
+        patch.setattr(_sources, "read_environment", read_environment_without_context)
         patch.setattr(Engine, "find_stand_in", find_stand_in)
         try:
             yield

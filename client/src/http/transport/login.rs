@@ -146,16 +146,18 @@ impl Transport {
         let is_from_muster = response.is_from_node() || serde_json::from_slice::<ErrorBody>(&response.body).is_ok();
         match response.status.as_u16() {
             401 if is_from_muster => return Ok(response),
-            // This is how web servers and proxies turn away plain HTTP.
-            300..=400 if !is_from_muster => {
-                let reason = format!("the server responds to plain HTTP with {}; use https://", response.status);
-                return Err(SendError::new(FailureKind::Credentials, true, reason));
-            }
-            502..=504 if !is_from_muster => {
+            _ if is_from_muster => pool.mark_cleared(address),
+            // A proxy may want the login itself, or pass on only some paths.
+            200..300 | 401 | 404 => pool.mark_cleared(address),
+            408 | 429 | 500.. => {
                 let reason = format!("a proxy responded with {}", response.status);
                 return Err(SendError::new(FailureKind::Other, false, reason).before_sending());
             }
-            _ => pool.mark_cleared(address),
+            // Web servers and proxies turn away plain HTTP with a redirect, 400, 403 or 426.
+            _ => {
+                let reason = format!("the server responds to plain HTTP with {}; use https://", response.status);
+                return Err(SendError::new(FailureKind::Credentials, true, reason));
+            }
         }
         CARGO.scope(Cargo::ClearedLogin, send()).await
     }

@@ -6,7 +6,6 @@
 //! | an endpoint that the user has given | the user has sent it there |
 //! | a member that such a node names | that node could pass the login on anyway |
 //! | loopback, if a registry on loopback lists it | both are on this machine, or on ports that it has published |
-//! | a node with TLS, if a registry with TLS lists it | the user has chosen that registry, and it cannot be impersonated |
 //!
 //! `testdata/logins.txt` has the cases, for the Python client too.
 
@@ -66,9 +65,8 @@ impl Recipients {
 
     /// Learns from the nodes that `registry` lists.
     pub(crate) fn add_registered(&self, registry: &str, nodes: impl Iterator<Item = Endpoint>) {
-        let is_safe =
-            |node: &Endpoint| (is_loopback(registry) && is_loopback(node)) || (has_tls(registry) && has_tls(node));
-        self.learn(nodes.filter(is_safe));
+        // TLS would only prove who the registry is, and not who has added the nodes to it.
+        self.learn(nodes.filter(|node| is_loopback(registry) && is_loopback(node)));
     }
 
     fn learn(&self, endpoints: impl Iterator<Item = Endpoint>) {

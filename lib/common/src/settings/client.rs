@@ -12,8 +12,8 @@
 //!
 //! - The environment never overrides an explicit choice. It only fills in what that choice leaves open.
 //! - A context leaves nothing open. Nor does a file in `--config` with addresses and an identity, except for a password.
-//! - A node prefers a login to a certificate, so the login of a later source would silently change the user. That is
-//!   refused.
+//! - A node prefers a login to a certificate, so a login could silently replace the certificate of an earlier source. That
+//!   is refused if the certificate was an explicit choice.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -52,8 +52,9 @@ pub const CREDENTIALS: [&str; 10] =
     ["ca", "profile", "cert", "cert-key", "secret", "user", "token-file", "token", "password-file", "password"];
 
 const CERTIFICATES: [&str; 4] = ["profile", "cert", "cert-key", "secret"];
-const LOGINS: [&str; 3] = ["user", "token-file", "token"];
-const PASSWORDS: [&str; 2] = ["password-file", "password"];
+/// The settings that name a user, or have a token.
+pub const LOGINS: [&str; 3] = ["user", "token-file", "token"];
+pub(super) const PASSWORDS: [&str; 2] = ["password-file", "password"];
 /// The settings that select nothing. They keep the usual order, so that a variable can change them for one command.
 const PREFERENCES: [&str; 4] = ["no-discovery", "timeout", "consistency", "output"];
 
@@ -105,6 +106,11 @@ impl Sources {
         };
         this.read_file(kind_of_client_key)?;
         Ok(this)
+    }
+
+    /// Like [`Self::first`], in the order for the settings that select a cluster or a user.
+    pub fn first_for_client(&self, key: &str) -> Option<Setting> {
+        self.order_for_client().iter_mut().find_map(|layer| layer.remove(key))
     }
 
     /// Returns the layers that may select a cluster or a user, in their order of precedence.
@@ -172,7 +178,13 @@ impl ClientSettings {
     fn choose_certificate<'a>(&mut self, layers: &'a [Layer]) -> Result<Option<Found<'a>>, String> {
         // The secret also signs new profiles, whichever certificate the command itself presents.
         self.choose_first(layers, "secret");
-        let certificate = find_first(layers, &CERTIFICATES);
+        // Only an explicit secret overrides another certificate, because it makes the client root.
+        let certificate = match find_first(layers, &CERTIFICATES) {
+            Some(secret @ Found { key: "secret", setting, .. }) if !setting.source.is_explicit() => {
+                find_first(layers, &["profile", "cert", "cert-key"]).or(Some(secret))
+            }
+            first => first,
+        };
         match certificate {
             Some(Found { key: "profile", setting, rank }) => {
                 self.choose("profile", Some(setting));
@@ -204,13 +216,8 @@ impl ClientSettings {
             if let Some(user) = find_first(layers, &["user"]) {
                 self.note_conflict(login, user);
             }
-        } else if !login.setting.value.as_encoded_bytes().contains(&b':') {
-            // If `--user` overrides the user of the file in `--config`, the file's password is the last resort.
-            let mut layers = layers.to_vec();
-            layers[login.rank + 1..].sort_by_key(|layer| layer.get("user").is_some_and(|it| it.source.is_explicit()));
-            if let Some(password) = find_first(&layers, &PASSWORDS) {
-                self.choose(password.key, Some(password.setting));
-            }
+        } else if let Some(password) = find_password(layers, login) {
+            self.choose(password.key, Some(password.setting));
         }
         // A server with `--tls-client-ca` demands a certificate even of clients that log in with a password.
         let only_admits = |certificate: &Found<'_>| certificate.key.starts_with("cert") && login.key == "user";
@@ -335,10 +342,9 @@ impl ClientSettings {
         let Some(user) = self.read_credential(&["user"])? else {
             return Ok(self.read_credential(&LOGINS)?.map(LoginText::Token));
         };
-        Ok(Some(match user.split_once(':') {
-            Some((name, password)) => LoginText::User(name.to_owned(), Some(password.to_owned())),
-            None => LoginText::User(user, self.read_credential(&PASSWORDS)?),
-        }))
+        let (name, attached) = user.split_once(':').map_or((&*user, None), |(name, password)| (name, Some(password)));
+        let password = self.read_credential(&PASSWORDS)?.or(attached.map(str::to_owned));
+        Ok(Some(LoginText::User(name.to_owned(), password)))
     }
 
     fn read_credential(&self, keys: &[&str]) -> Result<Option<String>, String> {
@@ -375,6 +381,20 @@ fn find_first<'a>(layers: &'a [Layer], keys: &[&'static str]) -> Option<Found<'a
         keys.iter().find_map(|key| Some(Found { rank, key, setting: layer.get(*key)? }))
     };
     layers.iter().enumerate().find_map(find)
+}
+
+/// Returns the password for `user`, unless the one after its colon counts.
+fn find_password<'a>(layers: &'a [Layer], user: Found<'a>) -> Option<Found<'a>> {
+    let first = find_first(layers, &PASSWORDS)?;
+    if user.setting.value.as_encoded_bytes().contains(&b':') {
+        return Some(first).filter(|first| first.rank < user.rank && first.setting.source.is_explicit());
+    }
+    // If `--user` overrides the user of the file in `--config`, the file's password is probably that user's.
+    let is_of_other_user = first.rank > user.rank && layers[first.rank].contains_key("user");
+    if is_of_other_user && first.setting.source.is_explicit() {
+        return find_first(&layers[first.rank + 1..], &PASSWORDS).or(Some(first));
+    }
+    Some(first)
 }
 
 /// A context may ignore the environment only if it is the more explicit choice, and never a flag.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! - An empty variable counts as unset, because Docker Compose turns `MUSTER_JOIN=${JOIN}` into one.
-//! - Only the value in effect is [checked](Setting::check), so a flag can override a variable that has a mistake.
+//! - A value that another source overrides is not [checked](Setting::check), so a flag can replace a wrong variable.
 
 mod client;
 pub mod context;
@@ -20,7 +20,7 @@ use std::ffi::OsString;
 use std::fmt::{self, Display};
 use std::path::{Path, PathBuf};
 
-pub use self::client::{ADDRESSES, CLIENT_SETTINGS, CREDENTIALS, ClientSettings, LoginText};
+pub use self::client::{ADDRESSES, CLIENT_SETTINGS, CREDENTIALS, ClientSettings, LOGINS, LoginText};
 pub use self::client::{kind_of_client_key, selects_cluster_or_user};
 pub use self::files::{ConfigError, read_config_file, read_credential_file};
 pub use self::grammar::{Kind, Mistake, Role, split_list, trim_credential};

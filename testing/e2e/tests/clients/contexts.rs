@@ -32,12 +32,13 @@ async fn a_context_is_checked_saved_shown_renewed_and_deleted() {
         assert!(!std::fs::exists(&file).unwrap(), "{wrong:?}");
     }
 
-    login(&["-e", &a, "--ca", &ca, "-u", ann]).await.exits(0);
+    site.run(&production[..1], &["login", "staging", "-e", &a, "--ca", &ca, "-u", ann], "").await.exits(0);
     let saved = std::fs::read_to_string(&file).unwrap();
     assert!(
         saved.contains("cluster = \"alpha\"") && saved.contains("token = ") && !saved.contains("password"),
         "{saved}"
     );
+    assert!(!saved.contains("secret"), "{saved}");
     assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
 
     let facts = staging(&["whoami", "-o", "json"], "").await.exits(0).json();

@@ -38,14 +38,14 @@ pub(crate) struct Live {
 
 impl Ready {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
-        let at = self.at.as_deref().unwrap_or(connect.endpoint());
+        let at = self.at.as_deref().map_or_else(|| connect.endpoint(), Ok)?;
         print_verdict(at, "ready", &build_client(connect, at)?.admin().readiness().await?, format)
     }
 }
 
 impl Live {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
-        let at = self.at.as_deref().unwrap_or(connect.endpoint());
+        let at = self.at.as_deref().map_or_else(|| connect.endpoint(), Ok)?;
         print_verdict(at, "live", &build_client(connect, at)?.admin().liveness().await?, format)
     }
 }

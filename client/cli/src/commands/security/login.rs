@@ -13,7 +13,7 @@ use muster_client::api::time::Time;
 use muster_client::api::users::Identity;
 use muster_client::api::{ErrorCode, FailureKind};
 use muster_client::{Client, Error};
-use muster_common::settings::{ADDRESSES, ClientSettings, Layer, Setting, Source, Sources, context};
+use muster_common::settings::{ADDRESSES, ClientSettings, LOGINS, Sources, context};
 use tempfile::NamedTempFile;
 
 use super::user::print_confirmation;
@@ -56,7 +56,13 @@ impl Login {
             return Err(usage_error(format!("--context names another context than {name}; leave it out")));
         }
         if path.exists() {
-            prepare_renewal(&mut sources, name)?;
+            context::prepare_renewal(&mut sources, name).map_err(usage_error)?;
+        }
+        // With a CA and a login, the context needs no secret. An exported one would make it root's in all but name.
+        let has = |key: &str| sources.first_for_client(key).is_some();
+        if has("ca") && LOGINS.into_iter().any(has) {
+            sources.variables.remove("secret");
+            sources.file.retain(|key, setting| key != "secret" || setting.source.is_explicit());
         }
         let connect = flags.resolve(sources)?;
         let mut saved = list_addresses_and_files(connect.settings())?;
@@ -83,6 +89,11 @@ impl Login {
             identity.cluster_name,
             Vec::from_iter(addresses).join(",")
         );
+        if connect.settings().login().is_some() && saved.iter().any(|(key, _)| *key == "secret") {
+            log::warn!(
+                "the context needs the secret to verify the nodes, so applications cannot use it; give --ca instead"
+            );
+        }
         print_confirmation(&done, format)
     }
 
@@ -107,53 +118,6 @@ impl Login {
     }
 }
 
-/// Lets the existing context stand in for the file in `--config`, unless the user gives new addresses. The exported
-/// identity of another cluster then stays out of it.
-fn prepare_renewal(sources: &mut Sources, name: &str) -> Result<(), Failure> {
-    let find_address = |layer: &Layer| ADDRESSES.iter().find_map(|key| layer.get(*key)).cloned();
-    if [&sources.flags, &sources.file].into_iter().filter_map(find_address).any(|it| it.source.is_explicit()) {
-        return Ok(());
-    }
-    let mut saved = context::read(sources.context_directory.as_deref(), name).map_err(usage_error)?;
-    if let Some(layer) = [&sources.variables, &sources.file].into_iter().find(|layer| find_address(layer).is_some()) {
-        let value =
-            |layer: &Layer, key: &str| layer.get(key).map(|setting| normalize_list(&setting.value.to_string_lossy()));
-        return match find_address(layer) {
-            Some(Setting { label, .. }) if ADDRESSES.iter().any(|key| value(layer, key) != value(&saved, key)) => {
-                Err(usage_error(format!(
-                    "the context {name} has other addresses than {label}. To renew its login, remove that setting. To \
-                     replace the context, give the addresses as flags"
-                )))
-            }
-            // The same environment has saved the context, as in a job that runs again.
-            _ => Ok(()),
-        };
-    }
-    saved.remove("token");
-    let user = saved.remove(context::TOKEN_USER);
-    saved.extend(user.map(|user| ("user".to_owned(), user)));
-    // What the command line gives replaces the saved identity, instead of conflicting with it.
-    let given = |keys: &[&str]| {
-        let mut explicit = sources.flags.iter().chain(&sources.file).filter(|(_, it)| it.source.is_explicit());
-        explicit.any(|(key, _)| keys.contains(&key.as_str()))
-    };
-    let logins = ["user", "token", "token-file"];
-    if given(&logins) || given(&["profile", "secret"]) {
-        saved.retain(|key, _| !logins.contains(&key.as_str()));
-    }
-    sources.file.retain(|_, setting| matches!(setting.source, Source::NamedFile(_)));
-    saved.append(&mut sources.file);
-    sources.file = saved;
-    sources
-        .variables
-        .retain(|key, _| key.starts_with("password") || !muster_common::settings::selects_cluster_or_user(key));
-    Ok(())
-}
-
-fn normalize_list(list: &str) -> String {
-    Vec::from_iter(muster_common::settings::split_list(list)).join(",")
-}
-
 /// Whether the token is in a file of its own, which another program may keep current.
 fn has_token_file(settings: &ClientSettings) -> bool {
     settings.path("token-file").is_some_and(Path::is_file)
@@ -163,7 +127,7 @@ fn has_token_file(settings: &ClientSettings) -> bool {
 fn list_addresses_and_files(settings: &ClientSettings) -> Result<Vec<(&'static str, String)>, Failure> {
     let mut saved = Vec::new();
     for key in ADDRESSES.into_iter().chain(["no-discovery"]) {
-        saved.extend(settings.text(key).map(|list| (key, normalize_list(list))));
+        saved.extend(settings.get(key).map(|_| (key, settings.list(key).join(","))));
     }
     if settings.addresses().is_empty() {
         saved.push(("endpoint", DEFAULT_ENDPOINT.to_owned()));

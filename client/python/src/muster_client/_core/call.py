@@ -443,9 +443,9 @@ class Call:
         if error is None:
             reasons = "; ".join(self._silent_nodes.values()) or "the timeout left no time for an attempt"
             error = UnavailableError(f"no node responded: {reasons}")
-        # A background task, such as a cache, cannot follow the advice.
-        if error.code == "unauthenticated" and (context := self._cluster.settings.context):
+        if error.code == "unauthenticated" and (context := self._cluster.settings.token_context):
             error.args = (f"{error}; `muster login {context}` renews the context's login",)
+        # A background task, such as a cache, cannot follow the advice.
         if error.can_read_locally and not self._request.in_background:
             error.args = (f'{error}; to read the node\'s own copy, which may be stale, pass consistency="local"',)
         # These are definite, because the cluster responds to a retry with the outcome of the first attempt.

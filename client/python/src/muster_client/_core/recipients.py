@@ -4,8 +4,7 @@ A login may go to
 
 - any node, with TLS and a given CA;
 - an endpoint that the user has given, and a member that such a node names;
-- loopback, if a registry on loopback lists it;
-- a node with TLS, if a registry with TLS lists it.
+- loopback, if a registry on loopback lists it.
 
 `client/testdata/logins.txt` has the cases.
 """
@@ -37,8 +36,8 @@ class Recipients:
 
     def add_registered(self, registry: str, nodes: Iterable[str]) -> None:
         """Learns from the nodes that a registry lists."""
-        is_local, is_secure = _is_loopback(registry), _has_tls(registry)
-        self._learn(node for node in nodes if (is_local and _is_loopback(node)) or (is_secure and _has_tls(node)))
+        # TLS would only prove who the registry is, and not who has added the nodes to it.
+        self._learn(node for node in nodes if _is_loopback(registry) and _is_loopback(node))
 
     def _learn(self, endpoints: Iterable[str]) -> None:
         # Most of so many endpoints belong to nodes that have left.

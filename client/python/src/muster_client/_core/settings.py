@@ -17,7 +17,7 @@ class Settings:
 
     Attributes:
         checks_cluster_name: Whether the application has given `cluster`, so that the nodes must have that name.
-        context: The name of the context that has supplied the addresses and the credentials.
+        token_context: The name of the context that has supplied the token, if one has.
         scheme: The scheme of discovered addresses.
         has_implicit_addresses: Whether the addresses come from the environment or a context, or are the default.
     """
@@ -26,7 +26,7 @@ class Settings:
     registries: tuple[str, ...] = ()
     cluster: str = "muster"
     checks_cluster_name: bool = False
-    context: str | None = None
+    token_context: str | None = None
     scheme: str = "http"
     discovery: bool = True
     has_implicit_addresses: bool = False

@@ -199,15 +199,16 @@ class Transport:
             return None
         if response.is_from_node or response.to_error(writes=False).code:
             return response if response.status == 401 else None
-        # This is how web servers and proxies turn away plain HTTP.
-        if response.status <= 400:
-            reason = f"the server responds to plain HTTP with status {response.status}; use https://"
-            raise NoResponseError(attempt.endpoint, reason, was_sent=False, cause=Cause.CREDENTIALS)
-        if response.status in (502, 503, 504):
+        # A proxy may want the login itself, or pass on only some paths.
+        if response.status in (401, 404):
+            return None
+        if response.status in (408, 429) or response.status >= 500:
             outage = NoResponseError(attempt.endpoint, f"a proxy responded with {response.status}", was_sent=True)
             outage.is_preliminary = True
             raise outage
-        return None
+        # Web servers and proxies turn away plain HTTP with a redirect, 400, 403 or 426.
+        reason = f"the server responds to plain HTTP with status {response.status}; use https://"
+        raise NoResponseError(attempt.endpoint, reason, was_sent=False, cause=Cause.CREDENTIALS)
 
     async def _send_on(
         self, connection: Connection, attempt: Attempt, authorization: str | None, deadline: float

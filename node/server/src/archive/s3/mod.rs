@@ -67,7 +67,9 @@ fn check_variable(name: &str, value: &str) -> Result<(), String> {
         }
         _ => return Ok(()),
     };
-    setting.check(kind, Role::Observer).map(drop)
+    // A store of one's own may have a user with `$`, and there is no flag to give that as it is.
+    let role = if name == "AWS_ACCESS_KEY_ID" { Role::Member } else { Role::Observer };
+    setting.check(kind, role).map(drop)
 }
 
 fn configure(variables: &BTreeMap<String, String>) -> Result<AmazonS3Builder, String> {
@@ -202,6 +204,7 @@ mod tests {
         }
         assert!(configured("AWS_REGION", "${REGION}").unwrap_err().contains("would have expanded"));
         assert!(configured("AWS_SECRET_ACCESS_KEY", "$ecret'").is_ok());
+        assert!(configured("AWS_ACCESS_KEY_ID", "svc$backup").is_ok());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::Args;
 use layout::ClusterSpec;
 pub(crate) use layout::find_program;
-use muster_common::settings::{Kind, Role, Setting};
+use muster_common::settings::{Kind, Role, Sources};
 use process::{Child, ExitedProcess};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
@@ -68,16 +68,24 @@ pub(crate) struct Up {
 }
 
 impl Up {
-    pub(crate) async fn run(self, cluster: Option<&Setting>, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(self, sources: &Sources, format: Format) -> Result<(), Failure> {
+        if sources.flags.contains_key("context") {
+            return Err(Failure::new(
+                Status::Usage,
+                "`muster up` starts a cluster of its own, so it takes no --context",
+            ));
+        }
+        let cluster = sources.first_for_client("cluster");
         let held = layout::existing_node_count(&self.dir);
         // The nodes get the name as a flag, so they cannot tell that no shell has expanded it.
-        if let Some(name) = cluster {
+        if let Some(name) = &cluster {
             let checked = name.check(Kind::ClusterName, if held == 0 { Role::NewNode } else { Role::Member });
             if let Some(warning) = checked.map_err(|why| Failure::new(Status::Usage, why))? {
                 log::warn!("{warning}");
             }
         }
-        let cluster = &*cluster.map_or(crate::connect::DEFAULT_CLUSTER.into(), |name| name.value.to_string_lossy());
+        let cluster =
+            &*cluster.as_ref().map_or(crate::connect::DEFAULT_CLUSTER.into(), |name| name.value.to_string_lossy());
         let nodes = self.nodes.unwrap_or(if held == 0 { DEFAULT_NODES } else { held });
         if nodes < held {
             let dir = self.dir.display();

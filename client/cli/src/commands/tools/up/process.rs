@@ -36,8 +36,10 @@ impl<'a> Child<'a> {
         let mut watchdog = Watchdog::start();
         let process = tokio::process::Command::new(&spec.program)
             .args(&spec.args)
-            // `MUSTER_CONFIG` names a file with flags for `muster` only. The children inherit all other variables.
+            // `MUSTER_CONFIG` names a file with flags for `muster` only, and `MUSTER_JOIN` leads to another cluster. The
+            // children inherit all other variables.
             .env_remove("MUSTER_CONFIG")
+            .env_remove("MUSTER_JOIN")
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
