@@ -143,6 +143,42 @@ def test_an_unusable_file_is_ignored(text: str, tmp_path: Path, caplog: pytest.L
     assert "ignoring the cache file" in caplog.text
 
 
+TABLE = (Path(__file__).parents[2] / "testdata/cache_files.txt").read_text().splitlines()
+
+
+@pytest.mark.parametrize("line", [line for line in TABLE if line and not line.startswith("#")])
+def test_a_cache_replaces_only_its_own_file(
+    client: Client, line: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    expected, _, text = line.partition(" ")
+    file = tmp_path / "cache.json"
+    file.write_text(text.strip())
+    with client.cache("p/", file=file) as cache:
+        cache.ready(TIMEOUT)
+    assert ("ignoring the cache file" in caplog.text) == (expected != "load")
+    assert ("leaves it alone" in caplog.text) == (file.read_text() == text.strip()) == (expected == "leave")
+
+
+def test_a_file_that_appears_later_is_left_alone(client: Client, key: str, tmp_path: Path) -> None:
+    file = tmp_path / "cache.json"
+    with client.cache(key, file=file) as cache:
+        wait_until(file.exists)
+        file.write_text("port = 80")
+        cache.wait_for(client.put(key, "a").revision, TIMEOUT)
+    assert file.read_text() == "port = 80"
+
+
+def test_the_last_copy_of_an_unrelated_cluster_is_kept(client: Client, key: str, tmp_path: Path) -> None:
+    file = tmp_path / "cache.json"
+    old = empty_file_with(cluster="lost", prefix=key)
+    file.write_text(old)
+    client.put(key, "a")
+    with client.cache(key, file=file) as cache:
+        cache.ready(TIMEOUT)
+    assert json.loads(file.read_text())["cluster"] == client.cluster_id
+    assert (tmp_path / "cache.json.lost").read_text() == old
+
+
 @pytest.mark.slow
 def test_a_cache_becomes_stale_in_an_outage_and_recovers(servers: Servers) -> None:
     node = servers.start_node()

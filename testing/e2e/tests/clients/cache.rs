@@ -210,7 +210,7 @@ async fn a_cache_keeps_its_contents_through_an_outage_and_reports_what_a_compact
 async fn a_file_lets_a_cache_start_while_the_cluster_is_down() {
     let mut cluster = Cluster::start(1).await;
     let file = cluster.directory("cache.json");
-    fs::write(&file, "corrupt").unwrap();
+    fs::write(&file, "").unwrap();
     let client = cluster.client();
     let cache = client.cache("c/").file(&file).await;
     ready(&cache).await;
@@ -270,6 +270,10 @@ async fn an_empty_replacement_is_reported_and_is_not_mistaken_for_deletes() {
     assert_eq!((pairs(&previous), pairs(&snapshot)), (vec!["c/a=old".to_owned()], vec!["c/b=new".to_owned()]));
     assert_eq!((snapshot.cluster_id(), cache.error()), (client.cluster_id(), None));
     assert_ne!(snapshot.cluster_id(), old.cluster_id());
+
+    let copy = file.with_added_extension(old.cluster_id().unwrap().to_string());
+    wait_until_saved(&copy, revision).await;
+    assert_eq!(pairs(&client.cache("c/").file(&copy).await.snapshot().unwrap()), ["c/a=old"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

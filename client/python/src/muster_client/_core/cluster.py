@@ -138,6 +138,10 @@ class Cluster:
             # The ETag of a failed condition reveals a newer write.
             self.observe_revision(response.etag, response)
 
+    def is_replaced(self, cluster_id: str) -> bool:
+        """Returns whether the client has heard that a restore or a recovery has replaced this cluster."""
+        return cluster_id in self._replaced
+
     def is_foreign(self, response: Response) -> bool:
         """Returns whether the response comes from a node of another cluster."""
         return self.id is not None and response.header(b"muster-cluster") not in (None, self.id)

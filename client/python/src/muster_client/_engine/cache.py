@@ -97,9 +97,12 @@ class CacheFeeder(Resource):
             await self.close()
 
     async def _start(self) -> None:
+        if self._file and self.state.snapshot is None:
+            if loaded := await run_in_thread(self._file.load):
+                self._publish(loaded)
+            else:
+                self._file = None
         if self._file:
-            if self.state.snapshot is None:
-                self._publish(await run_in_thread(self._file.load))
             self._saving = spawn(self._keep_saved(self._file))
         self._supervise(self._keep_current)
 
@@ -187,7 +190,8 @@ class CacheFeeder(Resource):
             snapshot = self.snapshot()
             if saved is None or _differ(saved, snapshot) or now() - saved_at > REFRESH_FILE_INTERVAL:
                 try:
-                    await run_in_thread(partial(file.save, snapshot, self.state.confirmed_at))
+                    is_replaced = self.engine.cluster.is_replaced
+                    await run_in_thread(partial(file.save, snapshot, self.state.confirmed_at, is_replaced))
                 except Exception as error:
                     if not is_failing:
                         logger.warning("failed to save the cache of %r to %s: %s", self.prefix, file.path, error)
@@ -213,7 +217,8 @@ def open_cache(engine: Engine, prefix: Key, *, file: str | os.PathLike[str] | No
         prefix: The prefix. An empty prefix selects all keys.
         file: Saves the contents in this file, and starts with them the next time, even if the cluster is down. The
             directory must exist. The file is readable only by its owner, and is replaced atomically, at most once a
-            second. If it is corrupt or belongs to another prefix, the cache logs a warning and overwrites it.
+            second. If it is not a cache file of this prefix, the cache logs a warning, leaves it alone and saves
+            nothing. Before the cache saves the keys of an unrelated cluster, it copies the file to `NAME.CLUSTER`.
     """
     prefix = arguments.normalize_key(prefix)
     if file is None:

@@ -4,9 +4,12 @@
 //! {"format": 1, "cluster": "0b7e11c2-...", "prefix": "config/", "revision": 7, "saved_at_ms": 1798675200000,
 //!  "entries": [{"key": "config/mode", "value": "Z3JlZW4=", "create_revision": 2, "modify_revision": 7, "version": 2}]}
 //! ```
+//!
+//! - A cache replaces only an empty file, or a cache file of its own prefix. `testdata/cache_files.txt` has the cases.
+//! - The file of an unrelated cluster may be the last copy of its keys, so it is first copied to `NAME.CLUSTER`.
 
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -21,6 +24,7 @@ use super::{CacheState, Snapshot, StalenessBound, wait_for_state};
 use crate::api::Key;
 use crate::api::kv::{Item, Value};
 use crate::api::lease::LeaseId;
+use crate::http::client::Client;
 use crate::http::clock::ClockReading;
 use crate::http::operations::read::Entry;
 
@@ -35,6 +39,16 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
 pub(super) struct CacheFile {
     pub(super) path: PathBuf,
     pub(super) prefix: Key,
+}
+
+/// The fields that tell whose file this is. They come first, so that a corrupt file usually still has them.
+#[derive(Deserialize)]
+struct Header {
+    format: u32,
+    // Unlike a plain `Option`, this requires the field.
+    #[serde(deserialize_with = "Option::deserialize")]
+    cluster: Option<Uuid>,
+    prefix: Key,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -62,37 +76,56 @@ struct SavedItem {
     lease: Option<LeaseId>,
 }
 
-/// Why a file cannot be loaded.
+/// Why a file cannot be loaded or replaced.
 #[derive(Debug, thiserror::Error)]
-enum LoadError {
+enum FileError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("corrupt file: {0}")]
+    // The parser's message could quote a value.
+    #[error("corrupt file: invalid JSON at line {}, column {}", .0.line(), .0.column())]
     Json(#[from] serde_json::Error),
     #[error("corrupt file: entry {0:?} has no value or lacks the prefix")]
     Entry(Key),
-    #[error("unsupported file format {0}; this release reads only format {FORMAT}")]
+    #[error(transparent)]
+    Foreign(#[from] ForeignFile),
+}
+
+/// Why a file is not this cache's own.
+#[derive(Debug, thiserror::Error)]
+enum ForeignFile {
+    #[error("it is not a cache file")]
+    Unknown,
+    #[error("it has format {0}, and this release reads only format {FORMAT}")]
     Format(u32),
-    #[error("the file belongs to the prefix {0:?}")]
+    #[error("it belongs to the prefix {0:?}")]
     Prefix(Key),
 }
 
 impl CacheFile {
-    /// Returns the saved contents, marked as stale, and their age. Logs a warning if the file exists but is unusable.
-    pub(super) async fn load(&self) -> Option<(Snapshot, StalenessBound)> {
+    /// Returns the state to start with, in which saved contents are marked as stale. Returns `None` if the file belongs
+    /// to something else. Logs a warning if the file exists but is unusable.
+    pub(super) async fn load(&self) -> Option<CacheState> {
         let file = self.clone();
+        let (path, prefix) = (self.path.display(), &self.prefix);
         match spawn_blocking(move || file.read_blocking()).await.ok()? {
-            Ok(loaded) => Some(loaded),
-            Err(LoadError::Io(error)) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(error) => {
-                log::warn!("ignoring cache file {} for prefix {:?}: {error}", self.path.display(), self.prefix);
-                None
+            Ok((snapshot, age)) => {
+                return Some(CacheState { snapshot: Some(snapshot), confirmed: Some(age), ..CacheState::default() });
             }
+            Err(FileError::Foreign(why)) => {
+                log::warn!(
+                    "ignoring cache file {path} for prefix {prefix:?}: {why}; the cache leaves it alone and saves \
+                     nothing, so choose another file, or move this one away and restart"
+                );
+                return None;
+            }
+            Err(FileError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => log::warn!("ignoring cache file {path} for prefix {prefix:?}: {error}"),
         }
+        Some(CacheState::default())
     }
 
     /// Saves the contents after the first listing and whenever they have changed, until the task is aborted.
-    pub(super) async fn save_on_changes(self, mut updates: watch::Receiver<CacheState>) {
+    pub(super) async fn save_on_changes(self, client: Client, mut updates: watch::Receiver<CacheState>) {
         let mut saved: Option<(Snapshot, Instant)> = None;
         let mut is_failing = false;
         loop {
@@ -101,7 +134,7 @@ impl CacheFile {
             })
             .await;
             if saved.as_ref().is_none_or(|(saved, at)| needs_saving(&snapshot, saved, at.elapsed())) {
-                match self.save(snapshot.clone(), age).await {
+                match self.save(&client, snapshot.clone(), age).await {
                     Ok(()) => {
                         saved = Some((snapshot, Instant::now()));
                         is_failing = false;
@@ -121,25 +154,44 @@ impl CacheFile {
         }
     }
 
-    async fn save(&self, snapshot: Snapshot, age: Duration) -> io::Result<()> {
-        let file = self.clone();
+    async fn save(&self, client: &Client, snapshot: Snapshot, age: Duration) -> Result<(), FileError> {
+        let (file, client) = (self.clone(), client.clone());
         let current_at = unix_time().saturating_sub(age);
-        spawn_blocking(move || file.write_blocking(&snapshot, current_at)).await?
+        let write = move || file.write_blocking(&snapshot, current_at, |old| client.shared.pin.is_replaced(old));
+        spawn_blocking(write).await.map_err(io::Error::from)?
     }
 
-    fn read_blocking(&self) -> Result<(Snapshot, StalenessBound), LoadError> {
-        let contents: Contents = serde_json::from_slice(&fs::read(&self.path)?)?;
-        if contents.format != FORMAT {
-            return Err(LoadError::Format(contents.format));
+    /// Returns the bytes of `path` and the cluster that they come from, unless this cache may not replace that file.
+    fn read_own(&self, path: &Path) -> Result<(Vec<u8>, Option<Uuid>), FileError> {
+        if !path.metadata()?.is_file() {
+            return Err(ForeignFile::Unknown.into());
         }
-        if contents.prefix != self.prefix {
-            return Err(LoadError::Prefix(contents.prefix));
+        let bytes = fs::read(path)?;
+        if bytes.is_empty() {
+            return Ok((bytes, None));
         }
+        match parse_header(&bytes).ok_or(ForeignFile::Unknown)? {
+            Header { format, .. } if format != FORMAT => Err(ForeignFile::Format(format).into()),
+            Header { prefix, .. } if prefix != self.prefix => Err(ForeignFile::Prefix(prefix).into()),
+            Header { cluster, .. } => Ok((bytes, cluster)),
+        }
+    }
+
+    /// Like [`Self::read_own`], but a missing file counts as empty.
+    fn read_replaceable(&self, path: &Path) -> Result<(Vec<u8>, Option<Uuid>), FileError> {
+        match self.read_own(path) {
+            Err(FileError::Io(error)) if error.kind() == io::ErrorKind::NotFound => Ok((Vec::new(), None)),
+            read => read,
+        }
+    }
+
+    fn read_blocking(&self) -> Result<(Snapshot, StalenessBound), FileError> {
+        let contents: Contents = serde_json::from_slice(&self.read_own(&self.path)?.0)?;
         let mut snapshot = Snapshot::new(contents.cluster, contents.revision);
         snapshot.is_stale = true;
         for saved in contents.entries {
             let Some(value) = saved.value.filter(|_| saved.key.as_bytes().starts_with(self.prefix.as_bytes())) else {
-                return Err(LoadError::Entry(saved.key));
+                return Err(FileError::Entry(saved.key));
             };
             let mut item = Item::new(saved.key, value);
             (item.content_type, item.lease, item.version) = (saved.content_type, saved.lease, saved.version);
@@ -150,8 +202,28 @@ impl CacheFile {
         Ok((snapshot, StalenessBound { at: ClockReading::now(), lag }))
     }
 
-    /// Replaces the file atomically and durably. `current_at` is a Unix time.
-    fn write_blocking(&self, snapshot: &Snapshot, current_at: Duration) -> io::Result<()> {
+    /// Saves a snapshot. `current_at` is a Unix time. `is_replaced` tells whether a restore or a recovery has replaced a
+    /// cluster.
+    fn write_blocking(
+        &self,
+        snapshot: &Snapshot,
+        current_at: Duration,
+        is_replaced: impl Fn(Uuid) -> bool,
+    ) -> Result<(), FileError> {
+        // Check at each save, because another program may have written the file since it was loaded.
+        let (old, cluster) = self.read_replaceable(&self.path)?;
+        if let Some(cluster) = cluster.filter(|id| Some(*id) != snapshot.cluster_id && !is_replaced(*id)) {
+            // Copy instead of renaming, because another process with this file may have saved the new cluster by now.
+            let copy = self.path.with_added_extension(cluster.to_string());
+            self.read_replaceable(&copy)?;
+            replace_file(&copy, &old)?;
+            log::warn!(
+                "cache for prefix {:?} now follows an unrelated cluster; kept the last copy of cluster {cluster} as {}",
+                self.prefix,
+                copy.display()
+            );
+        }
+        drop(old);
         let contents = Contents {
             format: FORMAT,
             cluster: snapshot.cluster_id,
@@ -160,21 +232,31 @@ impl CacheFile {
             saved_at_ms: u64::try_from(current_at.as_millis()).unwrap_or(u64::MAX),
             entries: snapshot.iter().map(item_from_entry).collect(),
         };
-        let directory = match self.path.parent() {
-            Some(parent) if parent != Path::new("") => parent,
-            _ => Path::new("."),
-        };
-        // A temporary file is created with mode 0600.
-        let temporary = NamedTempFile::new_in(directory)?;
-        {
-            let mut writer = BufWriter::new(temporary.as_file());
-            serde_json::to_writer(&mut writer, &contents)?;
-            writer.flush()?;
-        }
-        temporary.as_file().sync_all()?;
-        temporary.persist(&self.path)?;
-        File::open(directory)?.sync_all()
+        Ok(replace_file(&self.path, &serde_json::to_vec(&contents)?)?)
     }
+}
+
+/// Parses the fields before `revision`, or else the whole file, whose fields a tool may have sorted.
+fn parse_header(bytes: &[u8]) -> Option<Header> {
+    const NEXT_FIELD: &[u8] = br#""revision""#;
+    let end = bytes.windows(NEXT_FIELD.len()).position(|window| window == NEXT_FIELD)?;
+    let fields = bytes[..end].trim_ascii_end();
+    let start = [fields.strip_suffix(b",").unwrap_or(fields), b"}"].concat();
+    serde_json::from_slice(&start).or_else(|_| serde_json::from_slice(bytes)).ok()
+}
+
+/// Replaces a file atomically and durably.
+fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let directory = match path.parent() {
+        Some(parent) if parent != Path::new("") => parent,
+        _ => Path::new("."),
+    };
+    // A temporary file is created with mode 0600.
+    let mut temporary = NamedTempFile::new_in(directory)?;
+    temporary.write_all(bytes)?;
+    temporary.as_file().sync_all()?;
+    temporary.persist(path)?;
+    File::open(directory)?.sync_all()
 }
 
 /// Returns whether `current` should replace the file's contents. A newer revision alone does not trigger a save,
@@ -221,9 +303,44 @@ mod tests {
         let (snapshot, _) = file.read_blocking().unwrap();
         assert_eq!(snapshot.get(b"c/\xff").unwrap().value, "green");
         fs::remove_file(&file.path).unwrap();
-        file.write_blocking(&snapshot, Duration::from_secs(1)).unwrap();
+        file.write_blocking(&snapshot, Duration::from_secs(1), |_| false).unwrap();
         assert_eq!(fs::read_to_string(&file.path).unwrap(), SAVED);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_cache_replaces_only_its_own_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let table = include_str!("../../../../testdata/cache_files.txt");
+        for line in table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            let (expected, text) = line.split_once(' ').unwrap_or((line, ""));
+            let file = CacheFile { prefix: "p/".into(), ..file_with(directory.path(), text.trim()) };
+            let found = file.load().await.map_or("leave", |state| state.snapshot.map_or("replace", |_| "load"));
+            assert_eq!(found, expected, "{line}");
+            let saved = file.write_blocking(&Snapshot::new(None, 9), Duration::ZERO, |_| false);
+            let is_unchanged = fs::read_to_string(&file.path).unwrap() == text.trim();
+            assert_eq!([saved.is_err(), is_unchanged], [expected == "leave"; 2], "{line}");
+        }
+        assert!(CacheFile { path: directory.path().to_owned(), prefix: "p/".into() }.load().await.is_none());
+    }
+
+    #[test]
+    fn the_last_copy_of_an_unrelated_cluster_is_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let copy = directory.path().join(format!("cache.json.{}", Uuid::from_u128(1)));
+        let save = |cluster, is_successor: bool| {
+            let snapshot = Snapshot::new(Some(Uuid::from_u128(cluster)), 9);
+            file_with(directory.path(), SAVED).write_blocking(&snapshot, Duration::ZERO, |_| is_successor)
+        };
+        save(1, false).unwrap();
+        save(2, true).unwrap();
+        assert!(!copy.exists());
+        save(2, false).unwrap();
+        assert_eq!(fs::read_to_string(&copy).unwrap(), SAVED);
+
+        fs::write(&copy, "notes").unwrap();
+        save(2, false).unwrap_err();
+        assert_eq!(fs::read_to_string(directory.path().join("cache.json")).unwrap(), SAVED);
     }
 
     #[test]

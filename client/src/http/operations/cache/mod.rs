@@ -140,7 +140,8 @@ impl CacheBuilder {
     /// keys are [stale](Snapshot::is_stale) until the first listing.
     ///
     /// The directory must exist. The file is readable only by its owner, and is replaced atomically, at most once a
-    /// second. If it is corrupt or belongs to another prefix, the cache logs a warning and overwrites it.
+    /// second. If it is not a cache file of this prefix, the cache logs a warning, leaves it alone and saves nothing.
+    /// Before the cache saves the keys of an unrelated cluster, it copies the file to `NAME.CLUSTER`.
     pub fn file(self, path: impl Into<PathBuf>) -> Self {
         Self { file: Some(path.into()), ..self }
     }
@@ -149,16 +150,11 @@ impl CacheBuilder {
         let Self { client, prefix, file } = self;
         let state = watch::Sender::new(CacheState::default());
         let mut tasks = JoinSet::new();
-        if let Some(path) = file {
-            let file = CacheFile { path, prefix: prefix.clone() };
-            if let Some((snapshot, confirmed)) = file.load().await {
-                state.send_replace(CacheState {
-                    snapshot: Some(snapshot),
-                    confirmed: Some(confirmed),
-                    ..CacheState::default()
-                });
-            }
-            tasks.spawn(file.save_on_changes(state.subscribe()));
+        if let Some(file) = file.map(|path| CacheFile { path, prefix: prefix.clone() })
+            && let Some(loaded) = file.load().await
+        {
+            state.send_replace(loaded);
+            tasks.spawn(file.save_on_changes(client.clone(), state.subscribe()));
         }
         tasks.spawn(CacheFeeder { client: client.clone(), prefix, state: state.clone() }.run());
         Cache { client, state, _tasks: Arc::new(tasks) }
