@@ -6,5 +6,6 @@ pub(crate) mod configuration;
 pub(crate) mod coordination;
 pub(crate) mod data;
 pub(crate) mod monitoring;
+pub(crate) mod overwrite;
 pub(crate) mod security;
 pub(crate) mod tools;

@@ -1,4 +1,4 @@
-//! `muster apply`, `render` and `env`.
+//! `muster apply`, `render` and `env`, and the other commands whose tests are shell scripts.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::collections::BTreeMap;
@@ -55,6 +55,7 @@ scenarios! {
     a_reload_may_start_a_daemon,
     #[ignore = "waits for several reconnections"]
     render_rereads_its_credentials,
+    a_partial_backup_replaces_no_complete_one,
 }
 
 async fn run_scenario(name: &str, flags: &[&str]) {

@@ -34,7 +34,7 @@ const ATTEMPTS: usize = 3;
 ///
 /// The backup contains both keyspaces, leases, users and settings, but not the history. The file appears only once it
 /// is complete and its checksum has been verified. It replaces only an empty file, or a backup of this cluster or of one
-/// that this cluster has replaced.
+/// that this cluster has replaced. A backup that lacks the ring, or a part of it, never replaces one that has more.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster backup today.backup

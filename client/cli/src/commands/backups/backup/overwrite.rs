@@ -3,7 +3,7 @@
 //! | the existing file | is |
 //! |---|---|
 //! | empty, as from `mktemp` | replaced |
-//! | a backup of this cluster, or of one that it has replaced | replaced, unless it is newer than a stale backup |
+//! | a backup of this cluster, or of one that it has replaced | replaced, unless it has more of the ring, or is newer than a stale backup |
 //! | a backup of another cluster | kept: a node that has lost its disk is such a cluster, and has no keys |
 //! | anything else | kept |
 
@@ -11,14 +11,14 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use bytes::Bytes;
+use muster_client::Client;
 use muster_client::api::backup::{Summary, read_frame, read_header};
-use muster_client::api::header;
-use muster_client::{Client, Error};
 use serde::Deserialize;
 use uuid::Uuid;
 
-use crate::failure::{Failure, Status};
+use super::retention;
+use crate::commands::overwrite::{self, has_replaced};
+use crate::failure::Failure;
 
 /// The beginning of a backup's first frame. Unlike the summary, it is also there if the backup was cut off.
 #[derive(Deserialize)]
@@ -63,23 +63,13 @@ pub(super) async fn check_may_replace(client: &Client, path: &Path, new: &Summar
         let why = format!("it has revision {}, and this stale backup only {}", old.revision, new.revision);
         return Err(refusal(path, &why));
     }
+    // A file without a summary was cut off, and cannot be restored.
+    if retention::read_summary(path).is_some_and(|old| retention::has_less_of_ring(new, &old)) {
+        return Err(refusal(path, "the new backup lacks the ring, or a part of it, which that backup has"));
+    }
     Ok(())
 }
 
-/// Asks a node of the cluster `ours` whether that has replaced `theirs`, in a restore or a recovery.
-async fn has_replaced(client: &Client, ours: Uuid, theirs: Uuid) -> Result<bool, Error> {
-    // A node refuses a request for another cluster, and then lists its predecessors.
-    let for_theirs = vec![(header::CLUSTER.into(), theirs.to_string().into())];
-    let headers = client.forward("GET", "/revision", for_theirs, Bytes::new()).await?.headers;
-    let has = |name: &str, id: Uuid| {
-        headers.iter().any(|(found, ids)| found == name && String::from_utf8_lossy(ids).contains(&id.to_string()))
-    };
-    // A fenced node lists the predecessors of its successor instead.
-    let is_fenced = headers.iter().any(|(name, _)| name == header::SUCCESSOR);
-    Ok(has(header::CLUSTER, ours) && has(header::REPLACES, theirs) && !is_fenced)
-}
-
 fn refusal(path: &Path, why: &str) -> Failure {
-    let advice = "To write a new backup, choose another name, or move that file away.";
-    Failure::new(Status::Failed, format!("did not replace {}, because {why}\n{advice}", path.display()))
+    overwrite::refusal(path, why, "To write a new backup, choose another name, or move that file away.")
 }

@@ -100,14 +100,19 @@ fn select_outdated_backups(newest: &Summary, mut others: Vec<(Summary, PathBuf)>
 
 /// Whether `newer` is at least as complete as `older`.
 fn is_at_least_as_complete(newer: &Summary, older: &Summary) -> bool {
-    if newer.ring_keys.is_none() && older.ring_keys.is_some() {
+    if has_less_of_ring(newer, older) {
         return false;
     }
     match (newer.stale, older.stale) {
         (false, _) => true,
         (true, false) => false,
-        (true, true) => newer.revision >= older.revision && newer.missing_slots <= older.missing_slots,
+        (true, true) => newer.revision >= older.revision,
     }
+}
+
+/// Whether `newer` lacks slots of the ring that `older` has.
+pub(super) fn has_less_of_ring(newer: &Summary, older: &Summary) -> bool {
+    older.ring_keys.is_some() && (newer.ring_keys.is_none() || newer.missing_slots > older.missing_slots)
 }
 
 /// Returns whether `name` comes from [`backup_file_name`]. Only such files are deleted, so a renamed backup is safe.
@@ -122,7 +127,7 @@ fn is_generated_backup_name(name: &str) -> bool {
     }
 }
 
-fn read_summary(path: &Path) -> Option<Summary> {
+pub(super) fn read_summary(path: &Path) -> Option<Summary> {
     let file = File::open(path).ok()?;
     let mut block = [0; BLOCK];
     file.read_exact_at(&mut block, file.metadata().ok()?.len().checked_sub((BLOCK + LENGTH) as u64)?).ok()?;
@@ -167,6 +172,17 @@ mod tests {
             assert_eq!(displaced(lesser(5), &[full(1), full(2), lesser(3), lesser(4)]), [3]);
         }
         assert_eq!(displaced(full(5), &[other_cluster(1), partial(2), stale(3), full(4)]), [3, 2]);
+    }
+
+    #[test]
+    fn a_backup_with_missing_slots_ranks_between_one_without_the_ring_and_a_full_one() {
+        let missing = |missing_slots| Summary { stale: true, missing_slots, ..full(1) };
+        let ranked = [Summary { ring_keys: None, ..full(1) }, missing(9), missing(1), full(1)];
+        for (rank, newer) in ranked.iter().enumerate() {
+            for (other_rank, older) in ranked.iter().enumerate() {
+                assert_eq!(has_less_of_ring(newer, older), rank < other_rank, "{newer:?} after {older:?}");
+            }
+        }
     }
 
     #[test]
