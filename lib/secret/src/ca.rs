@@ -164,6 +164,12 @@ pub fn read_profile_ttl(certificate: &CertificateDer<'_>) -> Option<Duration> {
     (ttl < MAX_PROFILE_TTL).then_some(ttl)
 }
 
+/// Returns the user for whom a profile's certificate was issued.
+pub fn read_profile_user(certificate: &CertificateDer<'_>) -> Option<String> {
+    let certificate = x509_cert::Certificate::from_der(certificate).ok()?;
+    Some(certificate.tbs_certificate().subject().common_name().ok()??.value().into_owned())
+}
+
 impl IssuedCertificate {
     /// The certificate and the key in PEM.
     pub fn to_pem(&self) -> (String, String) {

@@ -16,7 +16,9 @@ mod error;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use ca::{CertificateAuthority, GENERATION, IssuedCertificate, MAX_PROFILE_TTL, read_profile_ttl};
+pub use ca::{
+    CertificateAuthority, GENERATION, IssuedCertificate, MAX_PROFILE_TTL, read_profile_ttl, read_profile_user,
+};
 pub use error::SecretError;
 use muster_cluster::keyring::{Change, Entry, Key, Keyring};
 use muster_common::text;

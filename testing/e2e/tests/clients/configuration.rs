@@ -56,6 +56,7 @@ scenarios! {
     #[ignore = "waits for several reconnections"]
     render_rereads_its_credentials,
     a_partial_backup_replaces_no_complete_one,
+    a_profile_replaces_only_its_own_files,
 }
 
 async fn run_scenario(name: &str, flags: &[&str]) {

@@ -1,6 +1,6 @@
 //! `muster secret`, and the profiles that a secret signs.
 
-use std::fs::{DirBuilder, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
 use std::path::{Path, PathBuf};
@@ -11,11 +11,12 @@ use clap::{Args, Subcommand};
 use muster_client::api::health::ClusterHealth;
 use muster_client::{Client, Error, Registry, Source};
 use muster_doctor::OldProfiles;
-use muster_secret::{CertificateAuthority, GENERATION, SecretFile, Secrets, Stage};
+use muster_secret::{CertificateAuthority, GENERATION, SecretFile, Secrets, Stage, read_profile_user};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tempfile::NamedTempFile;
 
+use crate::commands::overwrite;
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output;
@@ -92,7 +93,8 @@ impl Secret {
 
 /// Writes a new secret to `file`. Fails if the file already exists.
 pub(crate) fn create_secret_file(file: &Path, for_open_cluster: bool) -> Result<(), Failure> {
-    if file.exists() {
+    // A link that leads nowhere may stand for a secret whose volume is not mounted.
+    if file.exists() || file.is_symlink() {
         return Err(command_failure(format!(
             "{} already exists; use `muster secret rotate` to change the secret",
             file.display()
@@ -229,36 +231,75 @@ pub(crate) async fn write_profile(
     directory: &Path,
     ttl: Option<Duration>,
 ) -> Result<(), Failure> {
-    let no_secret = || Error::Invalid("only the cluster's secret can sign a profile; add --secret FILE".to_owned());
-    let secrets = connect.open_secret_file()?.ok_or_else(no_secret)?.current();
-    if directory.join("key.pem").exists() && read_profile_certificate(directory).is_none() {
-        let directory = directory.display();
-        return Err(command_failure(format!(
-            "{directory} has a key.pem that is not part of a profile; move it away, or choose another directory"
-        )));
-    }
+    let secrets = read_signing_secrets(connect)?;
+    check_may_write_profile(connect, user, directory)?;
     let missing = || Failure::new(Status::NotFound, format!("user {user} not found; create it with `muster user add`"));
     let generation = connect.build_client()?.admin().users().await?.users.remove(user).ok_or_else(missing)?.generation;
     let (certificate, key) =
         secrets.newest_ca().issue_user_certificate(user, &generation, ttl).map_err(command_failure)?.to_pem();
-    let extra_cas = match connect.credentials_without_login()?.ca {
-        Some(ca) => String::from_utf8_lossy(&ca.read().map_err(command_failure)?).into_owned(),
-        None => String::new(),
-    };
+    let cas = profile_ca_pem(connect, &secrets)?;
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(directory)
         .map_err(|error| Failure::from_file_error(directory, &error))?;
-    let files = [("ca.pem", ca_bundle_pem(&secrets) + &extra_cas), ("cert.pem", certificate), ("key.pem", key)];
+    let files = [("ca.pem", cas), ("cert.pem", certificate), ("key.pem", key)];
     files.iter().try_for_each(|(name, content)| write_private_file(&directory.join(name), content))
+}
+
+/// Fails if a profile of `user` would replace the profile of another user, or files that are not part of a profile.
+pub(super) fn check_may_write_profile(connect: &ConnectOptions, user: &str, directory: &Path) -> Result<(), Failure> {
+    let advice = "Choose another directory, or move those files away.";
+    if let Some(certificate) = read_profile_certificate(directory) {
+        let owner = read_profile_user(&certificate).unwrap_or_default();
+        let why = format!("it is the profile of {}", output::escape_bytes(owner.as_bytes()));
+        return if owner == user { Ok(()) } else { Err(overwrite::refusal(directory, &why, advice)) };
+    }
+    let secrets = read_signing_secrets(connect)?;
+    let cas = profile_ca_pem(connect, &secrets)?;
+    for name in ["key.pem", "cert.pem", "ca.pem"] {
+        let path = directory.join(name);
+        let is_replaceable =
+            |old: Vec<u8>| old.is_empty() || name == "ca.pem" && has_only_known_cas(&old, &cas, &secrets);
+        if (path.exists() || path.is_symlink()) && !fs::read(&path).is_ok_and(is_replaceable) {
+            return Err(overwrite::refusal(&path, "it is not part of a profile", advice));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether `new` has all CAs of `old`, as after `muster secret ca` or an interrupted run.
+fn has_only_known_cas(old: &[u8], new: &str, secrets: &Secrets) -> bool {
+    let parse = |pem| Vec::from_iter(CertificateDer::pem_slice_iter(pem).flatten());
+    let (old, new) = (parse(old), parse(new.as_bytes()));
+    // The certificate of a secret's CA is signed anew each time, so only its name stays the same.
+    let names = Vec::from_iter(secrets.certificate_authorities().iter().map(CertificateAuthority::name));
+    !old.is_empty() && old.iter().all(|ca| new.contains(ca) || names.iter().any(|name| has_text(ca, name)))
+}
+
+fn has_text(certificate: &[u8], text: &str) -> bool {
+    certificate.windows(text.len()).any(|window| window == text.as_bytes())
+}
+
+fn read_signing_secrets(connect: &ConnectOptions) -> Result<Arc<Secrets>, Failure> {
+    let no_secret = || Error::Invalid("only the cluster's secret can sign a profile; add --secret FILE".to_owned());
+    Ok(connect.open_secret_file()?.ok_or_else(no_secret)?.current())
+}
+
+/// Returns the CAs that a profile trusts: those of the secret, and those of `--ca`.
+fn profile_ca_pem(connect: &ConnectOptions, secrets: &Secrets) -> Result<String, Failure> {
+    let extra_cas = match connect.credentials_without_login()?.ca {
+        Some(ca) => String::from_utf8_lossy(&ca.read().map_err(command_failure)?).into_owned(),
+        None => String::new(),
+    };
+    Ok(ca_bundle_pem(secrets) + &extra_cas)
 }
 
 /// Returns the certificate in `directory` if it comes from [`write_profile`], and not from the user's own CA.
 pub(super) fn read_profile_certificate(directory: &Path) -> Option<CertificateDer<'static>> {
     CertificateDer::from_pem_slice(&Source::file(directory.join("cert.pem")).read().unwrap_or_default())
         .ok()
-        .filter(|der| der.windows(GENERATION.len()).any(|text| text == GENERATION.as_bytes()))
+        .filter(|der| has_text(der, GENERATION))
 }
 
 fn ca_bundle_pem(secrets: &Secrets) -> String {

@@ -211,6 +211,9 @@ impl NewUser {
         if let Some(directory) = profile.as_ref().filter(|directory| directory.join("key.pem").exists()) {
             return Err(Failure::new(Status::Failed, format!("{} has a profile already", directory.display())));
         }
+        if let Some(directory) = &profile {
+            secret::check_may_write_profile(connect, &name, directory)?;
+        }
         let is_held = existing.users.values().any(|user| user.roles.contains(&name));
         if !permissions.is_empty() && (existing.roles.contains_key(&name) || name == OPERATOR && is_held) {
             let advice = format!(
