@@ -57,6 +57,7 @@ scenarios! {
     render_rereads_its_credentials,
     a_partial_backup_replaces_no_complete_one,
     a_profile_replaces_only_its_own_files,
+    bench_deletes_only_its_own_keys,
 }
 
 async fn run_scenario(name: &str, flags: &[&str]) {

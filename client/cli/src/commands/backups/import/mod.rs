@@ -176,8 +176,11 @@ impl Import {
         // Raise Muster's revision above etcd's, and delete its old keys and leases.
         let start = header_revision(&source);
         client.admin().raise_revision(start as u64 + REVISION_OFFSET).await?;
-        let everything = DeleteRangeRequest { key: ALL_KEYS, range_end: ALL_KEYS, prev_kv: false };
-        muster.call::<DeleteRangeResponse>(Method::DeleteRange, &everything).await?;
+        // Without the flag, a key that a client has written since the check above must stay.
+        if self.replace {
+            let everything = DeleteRangeRequest { key: ALL_KEYS, range_end: ALL_KEYS, prev_kv: false };
+            muster.call::<DeleteRangeResponse>(Method::DeleteRange, &everything).await?;
+        }
 
         let mut leases = LeaseCopier::new(etcd.clone(), muster.clone());
         leases.revoke(&old_leases).await?;

@@ -16,8 +16,9 @@ use muster_common::flags::parse_positive_count;
 use muster_load::Load;
 use report::Report;
 use uuid::Uuid;
-use worker::{BenchPlan, PREFIX};
+use worker::BenchPlan;
 
+use crate::child::TerminationSignals;
 use crate::failure::{Failure, Status};
 use crate::output::Format;
 use crate::survey::query_all_nodes;
@@ -33,7 +34,7 @@ const BUILD_ADVICE: &str = "for meaningful results, use `cargo build --release`"
 /// Each connection sends one request after another. Writes and linearizable reads go to the leader, and local reads go
 /// to all nodes. The `write` row of the results measures deduplicated writes, as the client library sends them. The
 /// `plain write` row measures plain HTTP writes, which have no session or idempotency key. Each row is measured for
-/// --duration. The benchmark's keys start with `muster-bench/` and are deleted afterwards.
+/// --duration. The benchmark's keys start with `muster-bench/` and a random name, and are deleted afterwards.
 ///
 /// Exits with 5 if no request succeeded.
 #[derive(Debug, Args)]
@@ -106,7 +107,22 @@ impl Bench {
         if self.duration.0.is_zero() {
             return Err(Failure::new(Status::Usage, "invalid --duration 0s: the minimum is 1ms"));
         }
-        let mut plan = self.build_plan(client, credentials).await?;
+        let plan = self.build_plan(client, credentials).await?;
+        let prefix = plan.prefix();
+        let mut signals = TerminationSignals::install_handlers()?;
+        let run = async {
+            self.measure(plan, format).await?;
+            Ok(client.delete_prefix(prefix.as_str()).await.map(drop)?)
+        };
+        let ended: Result<(), Failure> = tokio::select! {
+            ended = run => ended,
+            signal = signals.recv() => Err(Failure::from_signal(signal, "the benchmark was interrupted")),
+        };
+        // No later run deletes these keys.
+        ended.inspect_err(|_| log::warn!("to delete the keys of this run, use `muster del --prefix {prefix}`"))
+    }
+
+    async fn measure(&self, mut plan: BenchPlan, format: Format) -> Result<(), Failure> {
         if self.mix != Mix::Write {
             preload_keys(&plan, format).await?;
         }
@@ -124,9 +140,7 @@ impl Bench {
                 "no request succeeded; run `muster doctor` to find the cause",
             ));
         }
-        client.delete_prefix(PREFIX).await.map(drop).map_err(|error| {
-            Failure::new(Status::Failed, format!("failed to delete the benchmark keys under {}: {error}", PREFIX))
-        })
+        Ok(())
     }
 
     async fn run_load_and_record(&self, plan: &BenchPlan, report: &mut Report, format: Format) {
@@ -161,6 +175,7 @@ impl Bench {
             nodes: reached.iter().map(|(address, _)| address.clone()).collect(),
             credentials: credentials.clone(),
             headers: format!("Host: localhost\r\n{}", login.unwrap_or_default()),
+            run: rand::random(),
             keys: self.keys.get() as u64,
             value: vec![b'x'; usize::try_from(self.value_size.0).unwrap_or(usize::MAX)],
             mix: self.mix,

@@ -13,8 +13,6 @@ use tokio::time::timeout;
 use super::{Consistency, Mix};
 use crate::socket::{self, Socket};
 
-/// The prefix of all keys that the benchmark writes.
-pub(super) const PREFIX: &str = "muster-bench/";
 /// The connect timeout, which equals the client library's default.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// In a mixed load, one in this many requests is a write.
@@ -30,6 +28,8 @@ pub(super) struct BenchPlan {
     pub(super) credentials: Credentials,
     /// The header lines that every request has.
     pub(super) headers: String,
+    /// A random number in the prefix, so that a run overwrites and deletes only its own keys.
+    pub(super) run: u32,
     pub(super) keys: u64,
     pub(super) value: Vec<u8>,
     pub(super) mix: Mix,
@@ -40,6 +40,11 @@ pub(super) struct BenchPlan {
 }
 
 impl BenchPlan {
+    /// Returns the prefix of all keys that this run writes.
+    pub(super) fn prefix(&self) -> String {
+        format!("muster-bench/{:08x}/", self.run)
+    }
+
     pub(super) fn build_workers(&self, count: usize) -> Vec<HttpWorker> {
         let plan = Arc::new(self.clone());
         let worker = |number| HttpWorker {
@@ -67,7 +72,7 @@ impl BenchPlan {
         let query = query.unwrap_or_default();
         http::encode_put_request(
             request,
-            format_args!("/kv/muster-bench%2F{key:08}{query}"),
+            format_args!("/kv/muster-bench%2F{:08x}%2F{key:08}{query}", self.run),
             &self.headers,
             &self.value,
         );
@@ -79,7 +84,11 @@ impl BenchPlan {
             Consistency::Local => "?consistency=local",
             Consistency::Linearizable => "?consistency=linearizable",
         };
-        http::encode_get_request(request, format_args!("/kv/muster-bench%2F{key:08}{query}"), &self.headers);
+        http::encode_get_request(
+            request,
+            format_args!("/kv/muster-bench%2F{:08x}%2F{key:08}{query}", self.run),
+            &self.headers,
+        );
     }
 
     async fn connect(&self, url: &str) -> io::Result<Connection<Box<dyn Socket>>> {
@@ -183,6 +192,7 @@ mod tests {
             credentials: Credentials::default(),
             headers: "Host: localhost\r\n".to_owned(),
             nodes: vec!["a:1".to_owned(), "b:1".to_owned()],
+            run: 0xab,
             keys: 10,
             value: b"xy".to_vec(),
             mix: Mix::Write,
@@ -204,14 +214,13 @@ mod tests {
     fn requests_are_whole() {
         let mut request = Vec::new();
         plan().encode_put(7, &mut request);
-        let expected = "PUT /kv/muster-bench%2F00000007 HTTP/1.1\r\nHost: localhost\r\nSec-Muster-Client: 1\r\nContent-Length: 2\r\n\r\nxy";
+        let expected = "PUT /kv/muster-bench%2F000000ab%2F00000007 HTTP/1.1\r\nHost: localhost\r\nSec-Muster-Client: 1\r\nContent-Length: 2\r\n\r\nxy";
         assert_eq!(String::from_utf8_lossy(&request), expected);
         BenchPlan { session: Some(Session::new(1)), ..plan() }.encode_put(7, &mut request);
-        let expected =
-            "PUT /kv/muster-bench%2F00000007?session=00000000000000000000000000000001-1-1&timeout=1800ms HTTP/1.1\r\n";
+        let expected = "PUT /kv/muster-bench%2F000000ab%2F00000007?session=00000000000000000000000000000001-1-1&timeout=1800ms HTTP/1.1\r\n";
         assert!(String::from_utf8_lossy(&request).starts_with(expected));
         plan().encode_get(7, &mut request);
-        let expected = "GET /kv/muster-bench%2F00000007?consistency=linearizable HTTP/1.1\r\nHost: localhost\r\nSec-Muster-Client: 1\r\n\r\n";
+        let expected = "GET /kv/muster-bench%2F000000ab%2F00000007?consistency=linearizable HTTP/1.1\r\nHost: localhost\r\nSec-Muster-Client: 1\r\n\r\n";
         assert_eq!(String::from_utf8_lossy(&request), expected);
     }
 
