@@ -58,6 +58,8 @@ scenarios! {
     a_partial_backup_replaces_no_complete_one,
     a_profile_replaces_only_its_own_files,
     bench_deletes_only_its_own_keys,
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs the `script` of Linux")]
+    compacting_everything_asks_on_a_terminal,
 }
 
 async fn run_scenario(name: &str, flags: &[&str]) {

@@ -1,10 +1,13 @@
 //! `muster cluster compact`
 
+use std::io::{self, IsTerminal};
+
 use clap::Args;
 use muster_client::Client;
 use muster_client::api::kv::CompactResponse;
 
 use crate::commands::data::message::fetch_rules;
+use crate::confirm;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -22,9 +25,13 @@ pub(crate) struct Compact {
     #[arg(required_unless_present = "all", conflicts_with = "all")]
     revision: Option<u64>,
 
-    /// Keep only the latest revision
+    /// Keep only the latest revision. On a terminal, this asks for confirmation
     #[arg(long)]
     all: bool,
+
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
 }
 
 impl Compact {
@@ -33,6 +40,11 @@ impl Compact {
             Some(revision) => revision,
             None => client.txn().await?.revision,
         };
+        // A script has nobody to ask, and has said --all.
+        if self.all && !self.yes && io::stdin().is_terminal() {
+            let question = "Drop the history of all keys? Only kept versions can then be read or reverted.";
+            confirm::ask(question, "the history was not changed")?;
+        }
         let oldest_revision = client.admin().compact(revision).await?;
         let kept_prefixes = match fetch_rules(client).await {
             Ok(rules) => Vec::from_iter(rules.rules.into_iter().map(|rule| rule.prefix)),
