@@ -490,8 +490,8 @@ async fn wait_ends_when_the_condition_holds() {
         ("leader=n1", "n1 leads\n"),
         ("members=2", "2 members are up: n1, n2\n"),
         ("voters=2", "2 members vote: n1, n2; 0 failures are tolerated\n"),
-        ("key=greeting", "the value of greeting is a=b\n"),
-        ("key=greeting=a=b", "the value of greeting is a=b\n"),
+        ("key=greeting", "key greeting exists\n"),
+        ("key=greeting=a=b", "key greeting has the expected value\n"),
     ] {
         let output = run(&["wait", condition, "--endpoint", &node.address]).await;
         assert_eq!(String::from_utf8(output.stdout).unwrap(), seen, "{condition}: {:?}", output.stderr);
@@ -518,7 +518,7 @@ async fn wait_says_what_it_saw_last() {
         ("voters=3", 4, "2 members vote: n1, n2"),
         ("down=n2", 4, "n2 is up"),
         ("key=absent", 4, "key absent not found"),
-        ("key=greeting=bye", 4, "the value of greeting is hello"),
+        ("key=greeting=bye", 4, "key greeting has another value"),
         ("leader", 5, "no node responded"),
     ];
     let waits = in_vain.map(async |(condition, status, seen)| {

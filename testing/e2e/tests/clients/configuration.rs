@@ -60,6 +60,7 @@ scenarios! {
     bench_deletes_only_its_own_keys,
     #[cfg_attr(not(target_os = "linux"), ignore = "needs the `script` of Linux")]
     compacting_everything_asks_on_a_terminal,
+    other_commands_print_no_values,
 }
 
 async fn run_scenario(name: &str, flags: &[&str]) {

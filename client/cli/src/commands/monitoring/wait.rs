@@ -197,12 +197,14 @@ impl Condition {
                 (check.ok, check.message)
             }
             Self::Key(key, wanted) => match client.get(key).consistency(Consistency::Linearizable).await? {
-                Some(entry) => {
-                    let holds = wanted.as_ref().is_none_or(|wanted| {
-                        [&entry.value[..], &value_as_text(&entry.value)].contains(&wanted.as_bytes())
-                    });
-                    (holds, format!("the value of {key} is {}", output::format_value_preview(&entry.value)))
-                }
+                // The value may be a secret, and this output often goes into a log.
+                Some(entry) => match wanted {
+                    None => (true, format!("key {key} exists")),
+                    Some(wanted) if [&entry.value[..], &value_as_text(&entry.value)].contains(&wanted.as_bytes()) => {
+                        (true, format!("key {key} has the expected value"))
+                    }
+                    Some(_) => (false, format!("key {key} has another value")),
+                },
                 None => (false, format!("key {key} not found")),
             },
         };
