@@ -25,7 +25,7 @@ type Events = BoxStream<'static, Result<Event, Error>>;
 /// Print changes of a key or prefix, or run a command for each
 ///
 /// Each change arrives once and in order, also if nodes fail meanwhile. If a restored cluster replaces this one, the
-/// command says so, and watches the new cluster from then on. Without a key, all keys are watched.
+/// command fails, because changes may have been lost without an event. Without a key, all keys are watched.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster watch config/mode
@@ -88,10 +88,10 @@ impl Watch {
         if self.prefix.as_ref().is_some_and(|prefix| prefix.as_bytes().ends_with(b"*")) {
             output::print_to_stderr("`*` is not a wildcard. To watch all keys with a prefix, leave it out.");
         }
-        let mut events = self.start_watch(client, self.start_revision).await?;
+        let mut events = self.start_watch(client).await?;
         if self.command.is_empty() {
             let print = async {
-                while let Some(event) = self.next_event(client, &mut events).await? {
+                while let Some(event) = next_event(&mut events).await? {
                     print_event(&event, self.authors, format)?;
                 }
                 Ok(())
@@ -104,14 +104,15 @@ impl Watch {
             let event = tokio::select! {
                 biased;
                 signal = signals.recv() => return Err(Failure::from_signal(signal, "")),
-                event = self.next_event(client, &mut events) => event?,
+                event = next_event(&mut events) => event?,
             };
             let Some(event) = event else { return Ok(()) };
             self.run_command_for_event(&event, &mut signals).await?;
         }
     }
 
-    async fn start_watch(&self, client: &Client, mut start_revision: Option<u64>) -> Result<Events, Error> {
+    async fn start_watch(&self, client: &Client) -> Result<Events, Error> {
+        let mut start_revision = self.start_revision;
         let mut current = stream::empty().boxed();
         if self.initial {
             let revision;
@@ -164,21 +165,6 @@ impl Watch {
         Ok((stream::iter(first_page).map(Ok).chain(list).boxed(), revision))
     }
 
-    /// Returns the next event. If the cluster is replaced, this reports it and watches the new cluster from then on.
-    async fn next_event(&self, client: &Client, events: &mut Events) -> Result<Option<Event>, Error> {
-        loop {
-            match events.try_next().await {
-                Err(error @ Error::ClusterReplaced { .. }) => {
-                    *events = self.start_watch(client, None).await?;
-                    output::print_to_stderr(&format!(
-                        "{error}. Keys may have changed without events; watching the new cluster"
-                    ));
-                }
-                next => return next,
-            }
-        }
-    }
-
     async fn run_command_for_event(&self, event: &Event, signals: &mut TerminationSignals) -> Result<(), Failure> {
         let revision = event.revision();
         // Escape zero bytes in the key, because an environment variable cannot contain them.
@@ -216,6 +202,17 @@ impl Watch {
             Err(Failure::from_exit_status(ended, format!("the command failed ({ended})\n{resume}")))
         }
     }
+}
+
+async fn next_event(events: &mut Events) -> Result<Option<Event>, Failure> {
+    events.try_next().await.map_err(|error| match error {
+        Error::ClusterReplaced { .. } => {
+            let advice = "Keys may have changed or disappeared without an event. Discard what this watch has reported, and \
+                          start again with --initial.";
+            Failure::new(Status::Failed, format!("{error}\n{advice}"))
+        }
+        error => error.into(),
+    })
 }
 
 pub(crate) fn event_kind_name(event: &Event) -> &'static str {
