@@ -1,7 +1,7 @@
 //! Overviews of the stored data: sizes by prefix, leases and locks. Each overview covers only the keys that the caller
 //! may see.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
@@ -41,11 +41,16 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(50);
 /// Aggregates key counts and sizes by directory, `depth` levels below a prefix.
 ///
 /// A count reads no single snapshot, so a key that is written or deleted meanwhile may or may not be counted.
+///
+/// A full [`Tally`] drops its smallest groups, and a group that returns starts again at zero. So if the amounts of a
+/// group do not arrive together, the groups that are left at the end are counted a second time.
 #[derive(Debug)]
 pub struct UsageCounter {
     grouping: Grouping,
     groups: Tally<Option<Vec<u8>>, DataSize>,
     total: DataSize,
+    /// During the second count, the groups that it covers.
+    recounted: Option<BTreeSet<Vec<u8>>>,
 }
 
 #[derive(Debug, Clone)]
@@ -72,7 +77,12 @@ struct Pacer {
 impl UsageCounter {
     /// Creates a counter that groups the keys `depth` levels below `prefix`. `depth` must be at least 1.
     pub fn new(prefix: Key, depth: usize) -> Self {
-        Self { grouping: Grouping { prefix, depth }, groups: Tally::default(), total: DataSize::default() }
+        Self {
+            grouping: Grouping { prefix, depth },
+            groups: Tally::default(),
+            total: DataSize::default(),
+            recounted: None,
+        }
     }
 
     /// Counts the keys and bytes in this node's copy of `/kv`, without loading large values. With `with_history`, also
@@ -84,12 +94,24 @@ impl UsageCounter {
         with_history: bool,
     ) -> Result<Usage, ReadError> {
         let keys = readable.intersect(&Keys::Prefix(self.grouping.prefix.clone().into()));
-        self.count_in_steps(keyspace, &keys, Grouping::count_first_keys).await?;
-        if with_history {
-            self.count_in_steps(keyspace, &keys, Grouping::count_first_kept_lists).await?;
-            self.count_in_steps(keyspace, &keys, Grouping::count_last_events).await?;
+        if !with_history {
+            // The keys of a group are adjacent, so one count is exact.
+            self.count_in_steps(keyspace, &keys, Grouping::count_first_keys).await?;
+            return Ok(self.into_usage());
+        }
+        self.count_with_history(keyspace, &keys).await?;
+        if let Some(groups) = self.begin_recount() {
+            let in_group = |group: &Vec<u8>| keys.clone().intersect(&Keys::Prefix(group.clone().into()));
+            let keys = KeySet::union_of_sets(&Vec::from_iter(groups.iter().map(in_group)));
+            self.count_with_history(keyspace, &keys).await?;
         }
         Ok(self.into_usage())
+    }
+
+    async fn count_with_history(&mut self, keyspace: &Keyspace, keys: &KeySet) -> Result<(), ReadError> {
+        self.count_in_steps(keyspace, keys, Grouping::count_first_keys).await?;
+        self.count_in_steps(keyspace, keys, Grouping::count_first_kept_lists).await?;
+        self.count_in_steps(keyspace, keys, Grouping::count_last_events).await
     }
 
     /// Calls `count` on one snapshot after the other. It gets the position at which its previous step has ended.
@@ -122,6 +144,14 @@ impl UsageCounter {
         if keys.is_empty() {
             return Ok(self.into_usage());
         }
+        self.count_ring_records(ring, &keys).await?;
+        if self.begin_recount().is_some() {
+            self.count_ring_records(ring, &keys).await?;
+        }
+        Ok(self.into_usage())
+    }
+
+    async fn count_ring_records(&mut self, ring: &Ring, keys: &KeySet) -> Result<(), RingError> {
         let mut scan = ring.start_scan(false).await?;
         let mut pacer = Pacer::new();
         while let Some(page) = scan.next_page().await? {
@@ -135,12 +165,25 @@ impl UsageCounter {
             }
             pacer.pause_if_due().await;
         }
-        Ok(self.into_usage())
+        Ok(())
+    }
+
+    /// Starts the second count if groups were dropped, and returns the groups to count. They all fit into the tally.
+    fn begin_recount(&mut self) -> Option<&BTreeSet<Vec<u8>>> {
+        if !self.groups.has_merged_groups() {
+            return None;
+        }
+        let rows = std::mem::take(&mut self.groups).into_rows();
+        Some(self.recounted.insert(rows.into_iter().filter_map(|(group, _)| group).collect()))
     }
 
     fn add(&mut self, group: Vec<u8>, stored: DataSize) {
+        match &self.recounted {
+            None => self.total.add(stored),
+            Some(groups) if groups.contains(&group) => {}
+            Some(_) => return,
+        }
         self.groups.add(Some(group), stored);
-        self.total.add(stored);
     }
 
     fn into_usage(self) -> Usage {
@@ -434,6 +477,28 @@ mod tests {
             let lock = queue.into_held_lock(b"_locks/job/").unwrap();
             let tokens = Vec::from_iter(lock.holders().map(|holder| holder.token));
             assert_eq!((tokens, lock.limit, lock.waiting), (vec![0, 1], 3, 3), "{order:?}");
+        }
+    }
+
+    #[test]
+    fn every_row_is_exact_although_the_amounts_of_its_group_are_scattered() {
+        // Each of three passes has an amount for each group, and only the last pass shows which groups are large.
+        let count = |counter: &mut UsageCounter| {
+            for pass in 0..3 {
+                for group in 0..3_000_u64 {
+                    let stored = DataSize { keys: 1, bytes: if pass == 2 { group } else { 1 }, ..DataSize::default() };
+                    counter.add(group.to_string().into(), stored);
+                }
+            }
+        };
+        let mut counter = UsageCounter::new(Key::default(), 1);
+        count(&mut counter);
+        assert!(counter.begin_recount().is_some());
+        count(&mut counter);
+        let Usage { groups, total } = counter.into_usage();
+        assert_eq!((groups.len(), total.keys), (MAX_ROWS, 9_000));
+        for (row, group) in groups.iter().zip((0..3_000).rev()) {
+            assert_eq!((row.prefix.to_string(), row.stored.keys, row.stored.bytes), (group.to_string(), 3, group + 2));
         }
     }
 

@@ -69,6 +69,13 @@ impl<G: Group, A: Amount> Tally<G, A> {
     }
 }
 
+impl<T: Ord + Hash, A> Tally<Option<T>, A> {
+    /// Returns whether the table has been full, so that the sums of some groups may be too low.
+    pub fn has_merged_groups(&self) -> bool {
+        self.0.contains_key(&None)
+    }
+}
+
 impl<G, A> Default for Tally<G, A> {
     fn default() -> Self {
         Self(HashMap::default())
