@@ -44,6 +44,7 @@ scenarios! {
     apply_refuses_what_render_would,
     settings_are_read_as_people_save_them,
     render_shares_a_directory,
+    render_keeps_the_files_of_another_command,
     render_refuses_a_link,
     #[cfg_attr(not(target_os = "linux"), ignore = "needs the `cp` of Linux")]
     render_writes_only_what_changed,

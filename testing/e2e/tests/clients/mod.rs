@@ -9,6 +9,7 @@ mod contexts;
 mod coordination;
 mod guesses;
 mod limits;
+mod overwrites;
 mod own_writes;
 mod pages;
 mod parents;

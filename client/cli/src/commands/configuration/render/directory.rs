@@ -8,6 +8,7 @@
 //!     ..muster/
 //!         lock                            keeps a second `render` away
 //!         next/                           the version that is being written and validated
+//!         origin                          the command and the cluster that the published files come from
 //!         reloaded                        the version for which the reload command last succeeded
 //! ```
 //!
@@ -28,15 +29,19 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, FileType, OFlags, Timespec, Timestamps, UTIME_NOW, renameat, symlinkat, utimensat};
 use rustix::process::geteuid;
+use uuid::Uuid;
 
 use super::access::Access;
 use super::handle::{CREATE_NEW, Handle};
+use super::origin::{Origin, Selection};
 use super::version::{self, Files};
 
 const DATA: &str = "..data";
 const STATE: &str = "..muster";
 const STAGED: &str = "next";
 const RELOADED: &str = "reloaded";
+const ORIGIN: &str = "origin";
+const NEXT_ORIGIN: &str = "next-origin";
 /// The mode of the directories that outlast a change of `--mode`. Each version has its own permissions.
 const PUBLIC: u32 = 0o755;
 
@@ -47,13 +52,12 @@ pub(super) struct Directory {
     state: Handle,
     lock: File,
     access: Access,
-    /// Whether the command line gives the top-level names. Otherwise, they come from the keys.
-    has_fixed_names: bool,
+    selection: Selection,
 }
 
 impl Directory {
     /// Opens the directory, and creates it if necessary.
-    pub(super) fn open(path: &Path, access: Access, has_fixed_names: bool) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, access: Access, selection: Selection) -> io::Result<Self> {
         let path = std::path::absolute(path)?;
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::Error::other("the path must end with a name"));
@@ -64,7 +68,7 @@ impl Directory {
         }
         parent.create_directory(name, PUBLIC)?;
         let root = Handle(parent.open_file(name, OFlags::DIRECTORY)?);
-        if !has_fixed_names && root.file_type(STATE).is_none() {
+        if selection.names.is_empty() && root.file_type(STATE).is_none() {
             check_no_foreign_files(&root, &[])?;
         }
 
@@ -73,21 +77,56 @@ impl Directory {
         let state = root.open_own(STATE)?;
         let lock = state.lock()?;
         access.apply_to_directory(&state.0, PUBLIC)?;
-        Ok(Self { path, root, state, lock, access, has_fixed_names })
+        Ok(Self { path, root, state, lock, access, selection })
     }
 
-    /// Fails if a command with these names would delete another command's file from a shared directory.
-    pub(super) fn check_takeover(&self, names: &[&str]) -> io::Result<()> {
-        let published = self.published_names().unwrap_or_default();
+    /// Fails if this command would delete or replace the files of another command.
+    pub(super) fn check_takeover(&self) -> io::Result<()> {
+        let mut published = self.published_names().unwrap_or_default();
         let is_shared = check_no_foreign_files(&self.root, &published).is_err();
-        let mut unnamed = published.iter().filter(|name| !names.iter().any(|given| name.as_os_str() == *given));
-        match unnamed.find(|name| is_own_link(&self.root, name)) {
-            Some(name) if is_shared && self.has_fixed_names => Err(io::Error::other(format!(
-                "an earlier `muster render` published {name:?}, which this command would delete; name all files in \
-                 one command, or delete that link first"
+        published.retain(|name| is_own_link(&self.root, name));
+        let (earlier, of_prefix) = match self.origin()? {
+            Some(Origin { selection, .. }) => (selection.clone(), format!(" of the prefix {:?}", selection.prefix)),
+            // A directory of release 6.0 adopts its next command, but loses no file if it also has other files.
+            None if is_shared => (self.selection.clone(), String::new()),
+            None => return Ok(()),
+        };
+        match self.selection.find_lost_name(&earlier, &published) {
+            Some(name) => Err(io::Error::other(format!(
+                "an earlier `muster render`{of_prefix} published {name:?}, which this command would delete or replace; \
+                 use another directory, name all files in one command, or add --replace"
             ))),
-            _ => Ok(()),
+            None => Ok(()),
         }
+    }
+
+    /// Returns where the published files come from, if that was recorded.
+    pub(super) fn origin(&self) -> io::Result<Option<Origin>> {
+        match self.read_state(ORIGIN).and_then(|text| Ok(serde_json::from_str(&text)?)) {
+            Ok(origin) => Ok(Some(origin)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(io::Error::other(format!(
+                "cannot tell whose files these are; if they are this command's, delete {STATE}/{ORIGIN}: {error}"
+            ))),
+        }
+    }
+
+    /// Records that the files come from this command and from `cluster`. The version `keep` is never deleted afterwards.
+    pub(super) fn record_origin(&self, cluster: Option<Uuid>, keep: Option<&OsStr>) -> io::Result<()> {
+        let recorded = self.origin()?;
+        let mut kept = recorded.clone().map(|origin| origin.kept).unwrap_or_default();
+        kept.retain(|version| self.root.file_type(version).is_some() && keep != Some(version.as_ref()));
+        kept.extend(keep.map(|version| version.to_string_lossy().into_owned()));
+        let origin = Origin { selection: self.selection.clone(), cluster, kept };
+        if recorded.as_ref() == Some(&origin) {
+            return Ok(());
+        }
+        self.state.unlink(NEXT_ORIGIN)?;
+        let mut file = self.state.open_file(NEXT_ORIGIN, CREATE_NEW)?;
+        file.write_all(&serde_json::to_vec(&origin)?)?;
+        file.sync_all()?;
+        renameat(&self.state.0, NEXT_ORIGIN, &self.state.0, ORIGIN)?;
+        self.state.0.sync_all()
     }
 
     /// Returns the path for the user's commands. Nothing is written through it.
@@ -153,9 +192,7 @@ impl Directory {
 
     /// Returns the version for which the reload command last succeeded.
     pub(super) fn reloaded_version(&self) -> Option<OsString> {
-        let file = self.state.open_file(RELOADED, OFlags::RDONLY).ok()?;
-        file.metadata().ok().filter(|file| file.uid() == geteuid().as_raw() && file.mode() & 0o022 == 0)?;
-        io::read_to_string(file).ok().map(Into::into)
+        self.read_state(RELOADED).ok().map(Into::into)
     }
 
     pub(super) fn record_reload(&self, version: &OsStr) -> io::Result<()> {
@@ -163,20 +200,30 @@ impl Directory {
         self.state.open_file(RELOADED, CREATE_NEW)?.write_all(version.as_bytes())
     }
 
-    /// Deletes the links that lead nowhere, and all versions except for the published one and `in_use`.
+    /// Deletes the links that lead nowhere, and all versions except for the published one, the kept ones and `in_use`.
     pub(super) fn clean_up(&self, in_use: Option<OsString>) -> io::Result<()> {
-        let kept = [self.current_version(), in_use];
+        let mut kept = Vec::from_iter(self.current_version().into_iter().chain(in_use));
+        kept.extend(self.origin()?.into_iter().flat_map(|origin| origin.kept).map(OsString::from));
         // One failure must not keep the other files from being deleted.
         let mut result = self.state.remove_tree(STAGED.as_ref());
         let published = BTreeSet::from_iter(self.published_names()?);
         for name in self.root.list()? {
-            if is_version(&name) && !kept.iter().flatten().any(|kept| *kept == name) {
+            if is_version(&name) && !kept.contains(&name) {
                 result = result.and(self.root.remove_tree(&name));
             } else if is_own_link(&self.root, &name) && !published.contains(&name) {
                 result = result.and(self.root.unlink(&name));
             }
         }
         result
+    }
+
+    fn read_state(&self, name: &str) -> io::Result<String> {
+        let file = self.state.open_file(name, OFlags::RDONLY)?;
+        let metadata = file.metadata()?;
+        if metadata.uid() != geteuid().as_raw() || metadata.mode() & 0o022 != 0 {
+            return Err(io::Error::other("another user can change it"));
+        }
+        io::read_to_string(file)
     }
 
     /// Fails if a file would take a name that is not ours to take.
@@ -204,7 +251,11 @@ impl Directory {
                 (Some(_), _) => return Err(collision(name)),
             }
         }
-        if has_new_names && !self.has_fixed_names { check_no_foreign_files(&self.root, &published) } else { Ok(()) }
+        if has_new_names && self.selection.names.is_empty() {
+            check_no_foreign_files(&self.root, &published)
+        } else {
+            Ok(())
+        }
     }
 
     fn published_names(&self) -> io::Result<Vec<OsString>> {
@@ -250,6 +301,11 @@ fn is_own_link(root: &Handle, name: &OsStr) -> bool {
 
 fn is_internal(name: &OsStr) -> bool {
     name.as_bytes().starts_with(b"..")
+}
+
+/// Returns the revision at which a version was published.
+pub(super) fn revision_of(version: &OsStr) -> Option<u64> {
+    version.to_str()?.strip_prefix("..")?.split_once('-')?.0.parse().ok()
 }
 
 fn is_version(name: &OsStr) -> bool {

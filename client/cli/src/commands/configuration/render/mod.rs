@@ -11,31 +11,36 @@ mod content;
 mod directory;
 mod follower;
 mod handle;
+mod origin;
 mod template;
 mod version;
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
 use clap::builder::TypedValueParser;
-use muster_client::Snapshot;
 use muster_client::api::Key;
 use muster_client::api::quantity::Span;
+use muster_client::{Client, Snapshot};
 use muster_common::settings::Text;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use uuid::Uuid;
 
 use self::access::Access;
 use self::directory::Directory;
 use self::follower::Follower;
+use self::origin::Selection;
 use self::template::Templates;
 use self::version::Files;
 use super::{PrefixContents, directory_prefix_parser};
 use crate::child::{self, Grace, KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
+use crate::commands::overwrite;
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
@@ -49,7 +54,7 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// DIR gets the layout of a Kubernetes volume: each name is a symbolic link into DIR/..data, and an update switches that
 /// one link, so the files are always those of one revision. If the cluster is unreachable or an update fails, the last
-/// good files stay.
+/// good files stay. If the cluster has lost its data, its last files are kept in a hidden directory.
 #[derive(Debug, Args)]
 #[command(after_help = r#"Examples:
   muster render shop/ /etc/shop/config
@@ -110,10 +115,15 @@ pub(crate) struct Render {
     /// Publish even if the prefix or a name of --only has no keys, which is otherwise taken for a mistake
     #[arg(long)]
     allow_empty: bool,
+
+    /// Delete the files that another `muster render` has published in DIR, with another prefix or other names
+    #[arg(long)]
+    replace: bool,
 }
 
 struct Renderer {
     options: Render,
+    client: Client,
     format: Format,
     templates: Option<Templates>,
     directory: Directory,
@@ -128,9 +138,7 @@ impl Render {
     pub(crate) async fn run(self, connect: ConnectOptions, format: Format) -> Result<(), Failure> {
         let client = connect.build_client()?;
         let templates = if self.template.is_empty() { None } else { Some(Templates::load(&self.template)?) };
-        let directory = self.open_directory()?;
-        let names = self.only.iter().map(String::as_str).chain(templates.iter().flat_map(Templates::names));
-        directory.check_takeover(&Vec::from_iter(names))?;
+        let directory = self.open_directory(templates.as_ref())?;
         let mut contents = None;
         if !self.watch {
             sleep(self.random_delay(&directory)).await;
@@ -138,10 +146,18 @@ impl Render {
         }
         let (prefix, refusal_timeout) = (self.prefix.clone(), self.refusal_timeout);
         let signals = TerminationSignals::install_handlers()?;
-        let mut renderer =
-            Renderer { options: self, format, templates, directory, signals, stop_signal: None, intact_files: None };
+        let mut renderer = Renderer {
+            options: self,
+            client: client.clone(),
+            format,
+            templates,
+            directory,
+            signals,
+            stop_signal: None,
+            intact_files: None,
+        };
         if let Some(contents) = contents {
-            return renderer.update(&contents).await;
+            return renderer.update(&contents, client.cluster_id()).await;
         }
 
         let (latest, snapshots) = watch::channel(None);
@@ -155,10 +171,16 @@ impl Render {
         }
     }
 
-    fn open_directory(&self) -> Result<Directory, Failure> {
-        let has_fixed_names = !self.only.is_empty() || !self.template.is_empty();
-        Directory::open(&self.directory, self.access, has_fixed_names)
-            .map_err(|error| Failure::from_file_error(&self.directory, &error))
+    fn open_directory(&self, templates: Option<&Templates>) -> Result<Directory, Failure> {
+        let names = self.only.iter().map(String::as_str).chain(templates.into_iter().flat_map(Templates::names));
+        let names = names.map(str::to_owned).collect();
+        let selection = Selection { prefix: self.prefix.clone(), names, has_templates: templates.is_some() };
+        let directory = Directory::open(&self.directory, self.access, selection)
+            .map_err(|error| Failure::from_file_error(&self.directory, &error))?;
+        if !self.replace {
+            directory.check_takeover()?;
+        }
+        Ok(directory)
     }
 
     /// Returns the delay of `--splay`. A program that has no files yet does not have to wait.
@@ -186,12 +208,12 @@ impl Renderer {
                 break;
             }
             if !self.directory.is_in_place() {
-                self.directory = self.options.open_directory()?;
+                self.directory = self.options.open_directory(self.templates.as_ref())?;
             }
             let Some(snapshot) = snapshots.borrow_and_update().clone() else { continue };
 
             let contents = PrefixContents::new(&self.options.prefix, snapshot.revision(), snapshot.iter().cloned());
-            retry_delay = self.update(&contents).await.err().map(|failure| {
+            retry_delay = self.update(&contents, snapshot.cluster_id()).await.err().map(|failure| {
                 log::warn!("{}", failure.message());
                 let [first, longest] = RETRY_DELAYS;
                 retry_delay.map_or(first, |delay| longest.min(2 * delay))
@@ -218,9 +240,9 @@ impl Renderer {
     }
 
     /// Publishes `contents` if they differ from the published files, and reloads the program if it is behind.
-    async fn update(&mut self, contents: &PrefixContents) -> Result<(), Failure> {
+    async fn update(&mut self, contents: &PrefixContents, cluster: Option<Uuid>) -> Result<(), Failure> {
         let revision = contents.revision;
-        let published = self.publish(contents).await;
+        let published = self.publish(contents, cluster).await;
         self.clean_up();
         // A reload that has failed earlier is due even if the newest files are invalid.
         let reloaded = if self.stop_signal.is_some() { Ok(()) } else { self.reload_if_behind().await };
@@ -240,7 +262,7 @@ impl Renderer {
         }
     }
 
-    async fn publish(&mut self, contents: &PrefixContents) -> Result<Files, Failure> {
+    async fn publish(&mut self, contents: &PrefixContents, cluster: Option<Uuid>) -> Result<Files, Failure> {
         let Render { only, allow_empty, .. } = &self.options;
         let not_found = |what| {
             Failure::new(Status::NotFound, format!("the prefix has no {what}; if that is right, add --allow-empty"))
@@ -256,6 +278,7 @@ impl Renderer {
             return Err(not_found(format!("key {name:?}")));
         }
         if self.directory.has_published(&files) {
+            self.directory.record_origin(cluster, None)?;
             return Ok(files);
         }
 
@@ -263,6 +286,16 @@ impl Renderer {
         let staged = self.directory.stage(&files, has_drafts)?;
         if let Some(command) = self.options.validate.clone() {
             self.run_command("--validate", command, &staged).await?;
+        }
+        // Record the last copy before the switch, because the next clean-up may come after a kill.
+        let last_copy = self.find_last_copy(contents.revision, cluster).await?;
+        self.directory.record_origin(cluster, last_copy.as_deref())?;
+        if let Some(version) = last_copy {
+            log::warn!(
+                "the earlier files come from an unrelated cluster, or from revisions that this cluster has lost; they \
+                 stay in {} until you delete them",
+                self.directory.path().join(version).display()
+            );
         }
         self.directory.publish(contents.revision, &files, has_drafts)?;
 
@@ -276,6 +309,18 @@ impl Renderer {
             )),
         };
         Ok(files)
+    }
+
+    /// Returns the published version if it may be the last copy of its keys, because `cluster` at `revision` does not
+    /// continue the history that it comes from.
+    async fn find_last_copy(&self, revision: u64, cluster: Option<Uuid>) -> Result<Option<OsString>, Failure> {
+        let Some(version) = self.directory.current_version() else { return Ok(None) };
+        let is_continued = match (self.directory.origin()?.and_then(|origin| origin.cluster), cluster) {
+            (Some(old), Some(new)) if old != new => overwrite::has_replaced(&self.client, new, old).await == Ok(true),
+            // This also covers a directory of release 6.0, whose cluster is unknown.
+            _ => directory::revision_of(&version) <= Some(revision),
+        };
+        Ok((!is_continued).then_some(version))
     }
 
     async fn reload_if_behind(&mut self) -> Result<(), Failure> {
