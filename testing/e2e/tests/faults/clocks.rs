@@ -278,3 +278,32 @@ async fn a_node_whose_clock_is_in_1970_serves_tls() {
     cluster.nodes[2].start().await;
     eventually("the node signs its certificate for the time of the majority", SOON, async || put(&cluster).await).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs faketime"]
+async fn the_history_of_a_period_reaches_past_a_clock_that_stepped_back() {
+    let (mut cluster, clock) = with_one_clock(Plan::new(1).without_registry());
+    cluster.start_all().await;
+    let (client, endpoint) = (cluster.client(), cluster.endpoint(0));
+    let run =
+        async |command: &str| muster(&Vec::from_iter(["-e", &endpoint].into_iter().chain(command.split(' ')))).await;
+    run("cluster keep-versions c/ 9").await.exits(0);
+    let write = async |key: &str, value: &str| {
+        client.put(key, value).await.unwrap();
+        client.history_with_limit(key, None, 1).await.unwrap().events.remove(0).time
+    };
+    let began = write("c/a", "culprit").await;
+    for (shift, value) in [(Shift::Behind(TWO_HOURS), "behind"), (Shift::NONE, "corrected")] {
+        clock.set(shift);
+        let has_shift = async || ((write("tick", "").await < began) == (shift != Shift::NONE)).then_some(());
+        eventually("the node follows its clock", SOON, has_shift).await;
+        write("c/a", value).await;
+    }
+    for _ in ["in the history", "in the kept versions"] {
+        for keys in ["c/a", "--prefix c/"] {
+            let listed = run(&format!("history {keys} --since 1h")).await.exits(0).out;
+            assert!(["culprit", "behind", "corrected"].iter().all(|value| listed.contains(value)), "{listed}");
+        }
+        run("cluster compact --all").await.exits(0);
+    }
+}

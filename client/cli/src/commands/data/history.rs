@@ -26,6 +26,8 @@ use crate::output::{self, Cell, Format};
 
 /// How often the replay of a prefix checks whether it has reached the end of the history.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How far the leader's clock may be ahead of this machine's before a change counts as being from the future.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(10);
 
 /// List the changes of a key or a prefix, newest first
 ///
@@ -83,6 +85,14 @@ impl History {
     async fn print_key_history(&self, client: &Client, key: &Key, format: Format) -> Result<(), Failure> {
         let mut page = client.history_with_limit(key, None, MAX_PAGE).await?;
         let start = self.find_start(client).await;
+        let mut first_in_period = self.find_first_in_period(&page.events);
+        // Without a revision for the start, a clock that has stepped back can hide changes on any page.
+        let mut older = page.next.filter(|_| matches!(start, Some(AsOf::Time(_))));
+        while let Some(revision) = older {
+            let page = client.history_with_limit(key, Some(revision), MAX_PAGE).await?;
+            first_in_period = self.find_first_in_period(&page.events).or(first_in_period);
+            older = page.next;
+        }
         let mut printed = 0;
         let mut is_complete = true;
         loop {
@@ -94,7 +104,7 @@ impl History {
             if self.diff {
                 fill_in_previous_values(&mut page.events, next.as_ref().and_then(|next| next.events.first()));
             }
-            let is_cut = drop_older_events(&mut page.events, start);
+            let is_cut = drop_older_events(&mut page.events, start, first_in_period);
             let is_known_creation = |event: &Event| event.item.version == 1 && event.author.is_some();
             is_complete = is_cut || page.events.last().map_or(is_complete, is_known_creation);
             if format != Format::Table || self.diff {
@@ -133,7 +143,8 @@ impl History {
             match self.fetch_newest_events(client, prefix, wanted).await {
                 Err(error) if error.code() == Some(ErrorCode::NotFound) => {
                     let mut events = replay_newest_events(client, prefix, wanted, self.diff).await?;
-                    drop_older_events(&mut events, self.find_start(client).await);
+                    let first_in_period = self.find_first_in_period(&events);
+                    drop_older_events(&mut events, self.find_start(client).await, first_in_period);
                     PrefixChanges { events, ..PrefixChanges::default() }
                 }
                 fetched => fetched?,
@@ -194,10 +205,26 @@ impl History {
         let since = self.since?;
         // The lookup needs a quorum.
         let revision = match client.consistency() {
-            Consistency::Linearizable => client.revision_at(Some(since)).await.ok(),
-            Consistency::Local => None,
+            Consistency::Linearizable => client.revision_at(Some(since)).await,
+            Consistency::Local => return Some(AsOf::Time(since)),
         };
+        if revision.as_ref().is_err_and(|error| error.to_string().contains("ambiguous")) {
+            output::print_to_stderr(
+                "The leader's clock has jumped, so a change with an older time may belong to this period too. Leave out \
+                 --since to see all changes.",
+            );
+        }
         Some(revision.map_or(AsOf::Time(since), AsOf::Revision))
+    }
+
+    /// Returns the revision of the oldest of `events` whose time is after `--since`, and is not in the future.
+    fn find_first_in_period(&self, events: &[Event]) -> Option<u64> {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let period = self.since?.second(now)..=(now + MAX_CLOCK_SKEW).as_secs();
+        events
+            .iter()
+            .rfind(|event| second_of(event).is_some_and(|second| period.contains(&second)))
+            .map(Event::revision)
     }
 
     fn no_changes(&self, keys: &str) -> Failure {
@@ -207,15 +234,25 @@ impl History {
 }
 
 /// Cuts `events`, which are newest first, at the first one that is known to precede `start`. Returns whether there was one.
-fn drop_older_events(events: &mut Vec<Event>, start: Option<AsOf>) -> bool {
+///
+/// Everything from the revision `first_in_period` on stays. If it has an older time, the clock had stepped back.
+fn drop_older_events(events: &mut Vec<Event>, start: Option<AsOf>, first_in_period: Option<u64>) -> bool {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let second = |event: &Event| Some(event.time.as_ref()?.parse::<Time>().ok()?.second(now));
     let first_older = events.iter().position(|event| match start {
         None => false,
+        Some(_) if first_in_period.is_some_and(|first| event.revision() >= first) => false,
         Some(AsOf::Revision(revision)) => event.revision() <= revision,
-        Some(AsOf::Time(since)) => second(event).is_some_and(|second| second < since.second(now)),
+        Some(AsOf::Time(since)) => second_of(event).is_some_and(|second| second < since.second(now)),
     });
     first_older.inspect(|index| events.truncate(*index)).is_some()
+}
+
+/// Returns the time of a change, in seconds since 1970.
+fn second_of(event: &Event) -> Option<u64> {
+    match event.time.as_ref()?.parse().ok()? {
+        Time::At(second) => Some(second),
+        Time::Ago(_) => None,
+    }
 }
 
 /// Prints `note`, with the command that adds a rule if these keys have none.

@@ -1,9 +1,12 @@
 //! The history: `/history`, `/history/{key}`, `/revision`, `/compact` and `/retention/pause`.
 
+use std::time::Duration;
+
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::cluster::Revision;
 use muster_api::kv::{CompactRequest, CompactResponse, PauseRetentionRequest, RETENTION_PAUSE};
+use muster_api::quantity::Span;
 use muster_api::time::Time;
 use muster_api::users::{Access, KeyspaceKind};
 use muster_api::watch::{Event, History, PrefixHistory};
@@ -129,8 +132,17 @@ pub(super) async fn get_prefix_history(app: &AppState, request: &HttpRequest) ->
     let visible = find_visible()?;
     let permit = acquire_revision_wait_permit(app, request, freshness)?;
     let reservation = ResponseReservation::new(app, request.peer_addr(), Encoding::Json);
-    let wanted =
-        ChangeQuery { keys: keys.clone(), visible: visible.clone(), before, since, revision, limit, with_previous };
+    let now = app.keyspace.resolve_time(Time::Ago(Span(Duration::ZERO)))?;
+    let wanted = ChangeQuery {
+        keys: keys.clone(),
+        visible: visible.clone(),
+        before,
+        since,
+        now,
+        revision,
+        limit,
+        with_previous,
+    };
     let reading = reservation.scope(app.keyspace.list_changes(wanted, freshness, timeout)).await;
     let reading = reading.map_err(|error| match error {
         // No `oldest_revision`, because another key may be known further back.

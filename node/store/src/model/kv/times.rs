@@ -9,7 +9,7 @@ use muster_api::time::Time;
 
 /// How far a later time may be below an earlier one before that counts as a jump of the clock, in seconds.
 /// The clocks of two leaders always differ a little.
-const MAX_STEP_BACK: u64 = 10;
+pub(crate) const MAX_STEP_BACK: u64 = 10;
 
 /// Why a time does not map to exactly one revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -80,3 +80,23 @@ pub(in crate::state) fn revision_at_time(
     }
     Ok(search.finish()?)
 }
+
+/// Returns the oldest revision that was written at or after a time in `period`. Searches down to the revision `oldest`,
+/// because a clock may have stepped back at any point.
+pub(in crate::state) fn find_first_revision_in(
+    snapshot: &Snapshot,
+    period: &RangeInclusive<u64>,
+    oldest: u64,
+) -> Result<Option<u64>, StateError> {
+    let mut found = None;
+    for row in read_times_back_from(snapshot, u64::MAX) {
+        let (revision, times) = row?;
+        if period.contains(&times.first) || period.contains(&times.last) {
+            found = Some(revision);
+        }
+        if revision <= oldest {
+            break;
+        }
+    }
+    Ok(found)
+}

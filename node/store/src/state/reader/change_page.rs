@@ -1,6 +1,7 @@
 //! Fills a page of [changes](super::changes), first from the history and then from the kept versions.
 
 use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use muster_api::kv::MAX_PAGE_BYTES;
@@ -12,6 +13,7 @@ use super::{KeyRow, Reader};
 use crate::model::kept::KeptList;
 use crate::model::{Cursor, ReadError, Rejection};
 use crate::rows::{self, KEPT_VERSION, kept_row_name};
+use crate::state::history::times;
 
 /// A page of a range's changes ends once it has searched this many segments' worth of events (64 MiB) or kept versions, so
 /// that a rare prefix in a long history does not make a request time out.
@@ -24,11 +26,20 @@ pub(super) struct ChangePage<'a> {
     pub(super) changes: Vec<Change>,
     bytes: usize,
     pub(super) attributor: Attributor<'a>,
+    /// The result of [`Self::find_start_of_period`], once it was needed.
+    start_of_period: Option<u64>,
 }
 
 impl<'a> ChangePage<'a> {
     pub(super) fn new(reader: &'a Reader, limit: usize) -> Result<Self, ReadError> {
-        Ok(Self { reader, limit, changes: Vec::new(), bytes: 0, attributor: Attributor::new(reader)? })
+        Ok(Self {
+            reader,
+            limit,
+            changes: Vec::new(),
+            bytes: 0,
+            attributor: Attributor::new(reader)?,
+            start_of_period: None,
+        })
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -37,6 +48,36 @@ impl<'a> ChangePage<'a> {
 
     fn max_searched_bytes(&self) -> u64 {
         MAX_SEARCHED_SEGMENTS * self.reader.snapshot.thresholds().history_segment_bytes
+    }
+
+    fn is_event_too_old(&mut self, query: &ChangeQuery, revision: u64) -> Result<bool, ReadError> {
+        self.attributor.find_time(revision)?.map_or(Ok(false), |time| self.is_too_old(query, revision, time))
+    }
+
+    /// Returns whether a revision with this time, and so every earlier revision, precedes the period of `query`.
+    ///
+    /// An old time alone does not prove that. If the clock was two hours behind for one write, the revisions before that
+    /// write can still belong to the last hour, and then so does the write itself.
+    fn is_too_old(&mut self, query: &ChangeQuery, revision: u64, time: u64) -> Result<bool, ReadError> {
+        let Some(period) = query.period().filter(|period| time < *period.start()) else { return Ok(false) };
+        let start = self.start_of_period.map_or_else(|| self.find_start_of_period(query, &period), Ok)?;
+        self.start_of_period = Some(start);
+        Ok(revision < start)
+    }
+
+    /// Returns the oldest revision with a time in `period`, in the history or the kept versions, or else `u64::MAX`.
+    fn find_start_of_period(&self, query: &ChangeQuery, period: &RangeInclusive<u64>) -> Result<u64, ReadError> {
+        let reader = self.reader;
+        let oldest = reader.history().oldest_readable_revision();
+        let mut start = times::find_first_revision_in(&reader.snapshot, period, oldest)?.unwrap_or(u64::MAX);
+        for range in query.visible.ranges() {
+            reader.scan_kept_lists(&range, |_, list| {
+                let first = list.changes.iter().find(|change| period.contains(&change.time));
+                start = first.map_or(start, |first| start.min(first.revision));
+                Ok(Continue(()))
+            })?;
+        }
+        Ok(start)
     }
 
     /// Adds changes from the history. Breaks with the position of the next page, if any, or continues with the position
@@ -60,7 +101,7 @@ impl<'a> ChangePage<'a> {
             searched += event.size() as u64;
             let (is_wanted, is_exhausted) = (query.visible.contains(event.key), searched > self.max_searched_bytes());
             let needs_time = query.since.is_some() && (is_wanted || is_exhausted);
-            if Some(revision) < query.revision || needs_time && query.is_too_old(self.attributor.find_time(revision)?) {
+            if Some(revision) < query.revision || needs_time && self.is_event_too_old(query, revision)? {
                 return Ok(Break(None));
             }
             if is_wanted {
@@ -92,8 +133,7 @@ impl<'a> ChangePage<'a> {
         }
         let oldest = oldest.max(first_left.min(reader.revision() + 1));
         // The first write has revision 2.
-        let is_complete =
-            oldest <= 2 || query.revision.is_some() || query.is_too_old(self.attributor.find_time(oldest)?);
+        let is_complete = oldest <= 2 || query.revision.is_some() || self.is_event_too_old(query, oldest)?;
         Ok(match end {
             Break(next) => Break(next),
             Continue(()) if is_complete => Break(None),
@@ -141,7 +181,7 @@ impl<'a> ChangePage<'a> {
             let list = reader.read_kept_list(key)?;
             let Some(at) = list.position(revision) else { continue };
             let time = Some(list.changes[at].time).filter(|time| *time > 0);
-            if query.is_too_old(time.or(Some(list.began))) {
+            if self.is_too_old(query, revision, time.unwrap_or(list.began))? {
                 break;
             }
             if is_exhausted {

@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::ops::ControlFlow::{Break, Continue};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use muster_api::Key;
@@ -13,6 +14,7 @@ use super::change_page::ChangePage;
 use super::versions::VersionReader;
 use crate::model::kept::KeptList;
 use crate::model::kv::keys::KeySet;
+use crate::model::kv::times::MAX_STEP_BACK;
 use crate::model::{Cursor, Keys, ReadError, Rejection, Versioned};
 use crate::rows::{self, KEY};
 
@@ -40,8 +42,11 @@ pub struct ChangeQuery {
     pub visible: KeySet,
     /// List only the changes before this position.
     pub before: Option<ChangeCursor>,
-    /// List only the changes from this time on, in seconds since 1970.
+    /// List only the changes from this time on, in seconds since 1970. If the clock has stepped back since the first of
+    /// them, that includes changes with an older time.
     pub since: Option<u64>,
+    /// The current time. A change with a much later time was made while the clock was ahead.
+    pub now: u64,
     /// List only the changes of this revision, and fail unless each of them can be undone.
     pub revision: Option<u64>,
     /// The most changes to return.
@@ -74,11 +79,12 @@ impl ChangeQuery {
     /// Creates a query for the newest changes of `keys`, without their previous values.
     pub fn new(keys: Keys, limit: usize) -> Self {
         let visible = KeySet::union_of([&keys]);
-        Self { keys, visible, before: None, since: None, revision: None, limit, with_previous: false }
+        Self { keys, visible, before: None, since: None, now: u64::MAX, revision: None, limit, with_previous: false }
     }
 
-    pub(super) fn is_too_old(&self, time: Option<u64>) -> bool {
-        time.is_some() && time < self.since
+    /// Returns the times that prove a change to belong to the period, if the query has one.
+    pub(super) fn period(&self) -> Option<RangeInclusive<u64>> {
+        Some(self.since?..=self.now.saturating_add(MAX_STEP_BACK))
     }
 }
 

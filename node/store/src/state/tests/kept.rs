@@ -311,6 +311,26 @@ fn times_find_kept_versions() {
 }
 
 #[test]
+fn a_period_reaches_past_a_clock_that_stepped_back() {
+    // The period is 9,000 to 10,000. The clock was once far ahead before it, and twice behind within it.
+    let times = [8_000, 99_000, 8_500, 9_500, 2_000, 9_600, 2_100, 9_700];
+    for compact_after in 0..=times.len() {
+        let (_dir, state) = keeping();
+        for (number, second) in (1..).zip(times) {
+            write(&state, ClusterOperation::NoteTime(second));
+            write(&state, put(&format!("k{number}"), ""));
+            if number == compact_after {
+                compact(&state);
+            }
+        }
+        let query = ChangeQuery { since: Some(9_000), now: 10_000, ..ChangeQuery::new(Keys::ALL, 2) };
+        let (found, _) = read_all(&state.reader().unwrap(), query).unwrap();
+        let keys = Vec::from_iter(found.into_iter().map(|change| change.key));
+        assert_eq!(keys, ["k8", "k7", "k6", "k5", "k4"], "compacted after {compact_after} writes");
+    }
+}
+
+#[test]
 fn a_page_of_kept_versions_is_bounded_and_its_end_names_no_hidden_key() {
     let (_dir, state) = keeping();
     write(&state, put("rare", ""));
