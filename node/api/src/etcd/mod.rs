@@ -489,9 +489,9 @@ impl Call {
         response_header(&self.app.identity, revision)
     }
 
-    /// Returns a header with this node's current revision.
+    /// Returns a header with this node's current revision, which includes all that the call has read so far.
     fn current_header(&self) -> Option<Header> {
-        self.response_header(self.app.keyspace.revision())
+        self.response_header(self.app.keyspace.revision_for_response())
     }
 
     fn freshness_for_read(&self, serializable: bool) -> Freshness {

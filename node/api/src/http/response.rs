@@ -197,6 +197,31 @@ pub(super) fn set_freshness_headers<T>(headers: &mut HeaderMap, reading: &ReadRe
 mod tests {
     use super::*;
 
+    /// The applied revision can be older than a body that was read a moment ago. A header needs the revision of that
+    /// read, or `revision_for_response`.
+    #[test]
+    fn only_reviewed_code_asks_for_the_applied_revision() {
+        let reviewed = [
+            ("activity.rs", 1, "a figure for monitoring"),
+            ("etcd/watch.rs", 5, "responses without events, which must not be ahead of their watches"),
+            ("http/routes/history.rs", 1, "the revision is the body"),
+            ("http/routes/kv.rs", 1, "whether a read has to wait"),
+            ("http/routes/watch.rs", 6, "whether a watch has to wait"),
+        ];
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+        let (mut pending, mut found) = (vec![root.clone()], Vec::new());
+        while let Some(path) = pending.pop() {
+            if path.is_dir() {
+                pending.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+            } else if path.extension() == Some("rs".as_ref()) {
+                let calls = std::fs::read_to_string(&path).unwrap().matches(concat!("keyspace", ".revision()")).count();
+                found.extend((calls > 0).then(|| (path.strip_prefix(&root).unwrap().display().to_string(), calls)));
+            }
+        }
+        found.sort();
+        assert_eq!(found, reviewed.map(|(file, calls, _purpose)| (file.to_owned(), calls)));
+    }
+
     #[test]
     fn an_etag_is_the_quoted_revision() {
         assert_eq!(etag(0), "\"0\"");

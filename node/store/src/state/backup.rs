@@ -10,6 +10,8 @@
 //!
 //! Memory stays bounded however many keys and leases there are, because the sorts spill to disk.
 
+use std::sync::atomic::Ordering;
+
 use super::apply::encode_row_value;
 use super::{ClusterRows, Generation, State, read, to_apply_progress};
 use crate::engine::{RowSorter, Rows, WriteRow};
@@ -66,6 +68,7 @@ impl State {
             batch.insert(CLUSTER_VERSION.to_vec(), Some(version.0.to_string().into()));
         }
         batch.insert(APPLIED.to_vec(), Some(rows::encode_applied_state(&applied)?));
+        self.newest_revision.store(applied.revision, Ordering::SeqCst);
         engine.commit(&batch, applied.position)?;
         engine.flush()?;
 

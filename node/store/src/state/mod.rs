@@ -96,6 +96,8 @@ pub struct State {
     avoid_cache: AtomicBool,
     lessor: Mutex<Lessor>,
     progress: watch::Sender<ApplyProgress>,
+    /// See [`Self::newest_revision`].
+    newest_revision: AtomicU64,
     configuration: watch::Sender<Arc<BTreeMap<String, String>>>,
     layout: watch::Sender<Arc<Layout>>,
     users: watch::Sender<Arc<Users>>,
@@ -233,6 +235,7 @@ impl State {
             staging: Mutex::new(()),
             session_usage: Mutex::new(sessions.usage()),
             applier: Mutex::new(ApplierState::new(applied, sessions)),
+            newest_revision: AtomicU64::new(progress.revision),
             progress: watch::Sender::new(progress),
             configuration: watch::Sender::new(Arc::new(configuration)),
             layout: watch::Sender::new(Arc::new(layout)),
@@ -325,6 +328,12 @@ impl State {
     /// Subscribes to the applied position, which advances only after the entries are visible to readers.
     pub fn subscribe_progress(&self) -> watch::Receiver<ApplyProgress> {
         self.progress.subscribe()
+    }
+
+    /// Returns a revision that includes all that any reader has seen so far. Unlike the applied position, it advances
+    /// just before the entries become visible, so it may not be readable yet.
+    pub fn newest_revision(&self) -> u64 {
+        self.newest_revision.load(Ordering::SeqCst)
     }
 
     /// Returns a number that changes whenever a snapshot replaces the state's files.
@@ -476,6 +485,7 @@ impl State {
         generation.engine()?.set_initial_position(applied.position);
         // Publish the users first, so that no request reads the new keys with the old permissions.
         self.users.send_replace(Arc::new(cluster.users.clone()));
+        self.newest_revision.store(applied.revision, Ordering::SeqCst);
         // Make the new generation current in memory. Readers bypass the cache until it has been cleared.
         self.avoid_cache.store(true, Ordering::SeqCst);
         let old = {

@@ -484,7 +484,7 @@ pub(super) async fn authorize_and_write(
         // Report this node's revision, so that the client can pass it as `min_revision` when it reads the key again.
         // The revision is recent enough, because this node has already applied the failed write. `ETag` cannot serve
         // this purpose, because a deleted key has no `ETag`.
-        WriteError::ConditionFailed { .. } => ApiError::from(error).at_revision(app.keyspace.revision()),
+        WriteError::ConditionFailed { .. } => ApiError::from(error).at_revision(app.keyspace.revision_for_response()),
         error => error.into(),
     })
 }

@@ -300,7 +300,7 @@ async fn authorize_lock(
 /// this: it is the revision at which the holder joined the queue.
 fn holder_response(app: &AppState, Contender { token, lease, key, value, .. }: Contender) -> HttpResponse {
     let mut response = response::ok_json(&lease::Holder { token, lease, key: key.into(), value: Some(Value(value)) });
-    response::set_revision_header(response.headers_mut(), app.keyspace.revision());
+    response::set_revision_header(response.headers_mut(), app.keyspace.revision_for_response());
     response
 }
 

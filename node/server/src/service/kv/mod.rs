@@ -141,7 +141,13 @@ impl Keyspace {
         self.log.record_disk_use();
     }
 
-    /// Returns the last revision that this node has applied.
+    /// Returns the revision for the header of a response whose body was read earlier. It is never older than that body.
+    pub fn revision_for_response(&self) -> u64 {
+        self.state.newest_revision()
+    }
+
+    /// Returns the last revision that this node has applied. A read may have seen a later one already, so the header of
+    /// a response needs [`Self::revision_for_response`].
     pub fn revision(&self) -> u64 {
         self.progress.borrow().revision
     }

@@ -283,6 +283,7 @@ impl<'a> Applier<'a> {
         self.state
             .avoid_cache
             .fetch_or(batch.has_multi_key_revision || applied.is_write_partially_applied(), Ordering::SeqCst);
+        self.state.newest_revision.store(applied.revision, Ordering::SeqCst);
         engine.add_garbage(batch.garbage);
         if let Some(bulk_rows) = batch.bulk_rows {
             engine.commit_in_bulk(bulk_rows.clone(), &batch.rows, applied.position)?;

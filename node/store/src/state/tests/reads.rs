@@ -143,3 +143,21 @@ fn a_listing_of_deleted_keys_reads_their_events_together() {
     let reads = count_reads() - before;
     assert!(reads < 150, "{reads} reads");
 }
+
+#[test]
+fn the_newest_revision_includes_what_a_reader_can_see() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_started(&dir);
+    let progress = state.subscribe_progress();
+    let generation = state.current_generation();
+    std::thread::scope(|scope| {
+        // While this is borrowed, the applier stops between its commit and the announcement of its position.
+        let announced = progress.borrow();
+        let applier = scope.spawn(|| apply(&state, 1, 0, plain(put("k", "v"))));
+        while generation.engine().unwrap().snapshot().get(&rows::row_name(rows::KEY, b"k")).unwrap().is_none() {
+            assert!(!applier.is_finished());
+            std::thread::yield_now();
+        }
+        assert_eq!((announced.revision, state.newest_revision()), (1, 2));
+    });
+}
