@@ -30,6 +30,12 @@ impl KeepRules {
         self.0.iter().rfind(|(prefix, _)| key.starts_with(prefix)).map(|(_, versions)| *versions as usize)
     }
 
+    /// Returns whether the rules cover all of `keys`.
+    pub(crate) fn covers(&self, keys: &Keys) -> bool {
+        let prefixes = Vec::from_iter(self.0.keys().cloned().map(Keys::Prefix));
+        KeySet::union_of(&prefixes).intersect(keys) == KeySet::union_of([keys])
+    }
+
     /// Returns the rules that cover any of `keys`.
     pub fn overlapping(&self, keys: &KeySet) -> impl Iterator<Item = (&Bytes, &u32)> {
         self.0.iter().filter(|(prefix, _)| !keys.clone().intersect(&Keys::Prefix(Bytes::clone(prefix))).is_empty())

@@ -62,6 +62,7 @@ scenarios! {
     #[cfg_attr(not(target_os = "linux"), ignore = "needs the `script` of Linux")]
     compacting_everything_asks_on_a_terminal,
     other_commands_print_no_values,
+    revert_undoes_no_half_of_a_transaction,
 }
 
 async fn run_scenario(name: &str, flags: &[&str]) {

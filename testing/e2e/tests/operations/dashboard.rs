@@ -276,6 +276,11 @@ async fn recent_changes_are_explained_and_reverted_beyond_the_history() {
     assert_eq!(buttons(&mut browser), "Show,Revert,Revert,Revert");
 
     browser.confirms = true;
+    // The rule does not cover all keys, so the transaction may have changed others.
+    browser.click("Revert");
+    browser.shows("p", "choose a longer prefix");
+    browser.open(&node.url("/#/changes?prefix=a/"));
+    browser.until("!document.querySelector('main [role=alert]') && document.querySelectorAll('.danger').length === 3");
     browser.evaluate("[...document.querySelectorAll('.danger')][1].click()");
     browser.shows("p", "a key has been written again");
     browser.click("Revert");
@@ -284,7 +289,7 @@ async fn recent_changes_are_explained_and_reverted_beyond_the_history() {
     let restored = client.get(odd).await.unwrap().unwrap();
     assert_eq!((&restored.value[..], restored.content_type.as_deref()), (&[255, 0][..], Some("image/png")));
     assert_eq!(client.get("a/new").await.unwrap(), None);
-    assert!(browser.questions[1].contains("only the keys that have kept versions"));
+    assert!(browser.questions[1].contains("that have kept versions"));
     // Once a key has lost its versions, the rest of its transaction cannot be reverted either.
     client.admin().purge_versions("a/new").await.unwrap();
     browser.shows("small", "only the keys that have kept versions");

@@ -82,7 +82,8 @@ pub(super) async fn get_key_history(
 ///
 /// With `revision`, the call lists what is needed to undo that revision: the user must be allowed to read the whole
 /// prefix, and an event lacks `previous` only if it has created its key. If a kept key is unknown at or just before that
-/// revision, the call fails with 410, and the message names the key.
+/// revision, the call fails with 410, and the message names the key. Beyond the history, it also fails with 410 unless
+/// rules cover the whole prefix.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/history", tag = "kv", operation_id = "getPrefixHistory",
     params(

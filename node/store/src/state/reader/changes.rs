@@ -191,14 +191,27 @@ impl Reader {
         Ok(ChangeList { changes: page.changes, next, kept_only_before })
     }
 
-    /// Fails unless the kept versions show what a revision beyond the history has done to the kept keys of `query`.
+    /// Fails unless the kept versions show what a revision beyond the history has done to the keys of `query`. An undo
+    /// of only some of its keys would leave half of a transaction.
     fn check_kept_revision(&self, query: &ChangeQuery, revision: u64, known: &Attributor<'_>) -> Result<(), ReadError> {
-        if known.rules.overlapping(&query.visible).next().is_none() {
-            return Err(Rejection::Compacted { oldest: self.history().oldest_readable_revision() + 1 }.into());
+        let compacted = Rejection::Compacted { oldest: self.history().oldest_readable_revision() + 1 };
+        if !known.rules.covers(&query.keys) {
+            return Err(compacted.into());
         }
+        let (mut changed_at, mut newest_rule_at) = (None, 0);
         self.scan_kept_lists(&query.keys, |key, list| {
-            if list.may_lack(revision) { Err(self.unknown_version(key, revision)) } else { Ok(Continue(())) }
-        })
+            if list.may_lack(revision) {
+                return Err(self.unknown_version(key, revision));
+            }
+            changed_at = changed_at.or(list.position(revision).map(|at| list.changes[at].time));
+            // Only a new rule begins a list after the list's first change.
+            if list.changes.first().is_some_and(|first| first.time < list.began) {
+                newest_rule_at = newest_rule_at.max(list.began);
+            }
+            Ok(Continue(()))
+        })?;
+        // A rule that was set after the revision has no trace of the keys which that revision has deleted.
+        if changed_at.is_some_and(|time| time < newest_rule_at) { Err(compacted.into()) } else { Ok(()) }
     }
 
     /// Returns whether `list` shows that `revision` has created the key.

@@ -331,6 +331,30 @@ fn a_period_reaches_past_a_clock_that_stepped_back() {
 }
 
 #[test]
+fn an_undo_beyond_the_history_needs_rules_for_all_of_its_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_started(&dir);
+    let can_undo = |prefix: &'static str, revision| {
+        write(&state, put("other", ""));
+        compact(&state);
+        let query = ChangeQuery { revision: Some(revision), ..ChangeQuery::new(Keys::Prefix(prefix.into()), 9) };
+        state.reader().unwrap().read_changes(&query).is_ok()
+    };
+    write(&state, ClusterOperation::NoteTime(100));
+    write(&state, keep("shop/flags/", 9));
+    write(&state, put("shop/name", ""));
+    write(&state, put("shop/flags/on", ""));
+    assert_eq!(["shop/flags/o", "shop/flags/", "shop/", ""].map(|it| can_undo(it, 3)), [true, true, false, false]);
+
+    // Revision 3 may also have deleted a key, of which a later rule knows nothing.
+    write(&state, ClusterOperation::NoteTime(200));
+    write(&state, keep("shop/", 9));
+    write(&state, put("shop/name", "new"));
+    let later = state.reader().unwrap().revision();
+    assert_eq!([can_undo("shop/flags/", 3), can_undo("shop/", 3), can_undo("shop/", later)], [true, false, true]);
+}
+
+#[test]
 fn a_page_of_kept_versions_is_bounded_and_its_end_names_no_hidden_key() {
     let (_dir, state) = keeping();
     write(&state, put("rare", ""));

@@ -37,7 +37,7 @@ use crate::{all_keys, batch, confirm};
 /// with 4. With --change, it reverts all keys of that revision or none.
 ///
 /// Beyond the history, --key and --change use kept versions, and refuse if the old state of a key is unknown. There,
-/// --change covers only the keys that have kept versions.
+/// --change needs a rule that covers the whole prefix.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("keys").required(true))]
 #[command(after_help = "Examples:
@@ -188,7 +188,8 @@ impl Revert {
         let (mut differences, is_only_kept) = selection.differences_of(client, change).await?;
         if is_only_kept {
             output::print_to_stderr(&format!(
-                "Revision {change} is older than the history, so this covers only the keys that have kept versions."
+                "Revision {change} is older than the history, so this covers only the keys that have kept versions. Keys \
+                 that always had a lease have none, and neither have keys that were deleted more than 30 days ago."
             ));
         }
         self.check_unambiguous(client, [change - 1, change], &differences).await?;

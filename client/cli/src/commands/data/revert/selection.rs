@@ -3,7 +3,7 @@
 //! | flags | source | beyond the history |
 //! |---|---|---|
 //! | `--key`, with `--to` or `--change` | the key's changes | its kept versions |
-//! | a prefix with `--change` | the changes of that revision | the keys that have kept versions |
+//! | a prefix with `--change` | the changes of that revision | the kept versions, if a rule covers the whole prefix |
 //! | a prefix with `--to` | listings at both revisions | refused |
 //!
 //! A revert deletes the keys that the old state lacks, so an unknown state is always an error, and never "absent".
@@ -12,12 +12,14 @@ use std::collections::BTreeSet;
 
 use muster_client::api::kv::MAX_PAGE;
 use muster_client::api::txn::Operation;
+use muster_client::api::versions::Rules;
 use muster_client::api::watch::EventKind;
 use muster_client::api::{ErrorCode, Key};
 use muster_client::{Client, Error};
 
 use super::differences::{Difference, Differences, MAX_BUFFERED_BYTES, Version};
 use crate::batch;
+use crate::commands::data::message::fetch_rules;
 use crate::commands::data::past::{self, AsOf};
 use crate::failure::{Failure, Status};
 use crate::output;
@@ -85,13 +87,7 @@ impl Selection {
                     let compared = Differences::compare(client, prefix, [revision - 1, revision], false).await?;
                     return Ok((compared.unwrap_or_else(Differences::none), false));
                 }
-                Err(Error::Compacted { .. }) => {
-                    let message = format!(
-                        "revision {revision} is older than the history, and no kept versions under {prefix:?} cover it; \
-                         nothing was changed"
-                    );
-                    return Err(Failure::new(Status::Failed, message));
-                }
+                Err(Error::Compacted { .. }) => return Err(not_covered(revision, prefix, &fetch_rules(client).await?)),
                 Err(error) if error.code() == Some(ErrorCode::Compacted) => {
                     let advice = "To undo the revision for other keys, name a longer prefix, or one key with --key.";
                     return Err(Failure::new(Status::Failed, format!("{error}; nothing was changed\n{advice}")));
@@ -116,6 +112,13 @@ impl Selection {
             }
             let Some(next) = page.next else { break };
             request = request.before(next);
+        }
+        // A node of release 6.0 lists the kept keys even if the prefix has others.
+        if is_only_kept {
+            let rules = fetch_rules(client).await?;
+            if rules.find(prefix).is_none() {
+                return Err(not_covered(revision, prefix, &rules));
+            }
         }
         Ok((Differences::from_list(client, all).await?, is_only_kept))
     }
@@ -187,6 +190,18 @@ pub(super) fn too_large(revision: u64) -> Failure {
         revision - 1
     );
     Failure::new(Status::Failed, message)
+}
+
+fn not_covered(revision: u64, prefix: &Key, rules: &Rules) -> Failure {
+    let mut message = format!(
+        "revision {revision} is older than the history, and kept versions do not cover all keys under {prefix:?} at that \
+         revision; nothing was changed\nTo undo only a part of it, name one key with --key"
+    );
+    let longer = rules.rules.iter().map(|rule| &rule.prefix).filter(|longer| *longer != prefix);
+    for longer in longer.filter(|longer| longer.as_bytes().starts_with(prefix.as_bytes())) {
+        message += &format!(", or the prefix {longer:?}");
+    }
+    Failure::new(Status::Failed, message + ".")
 }
 
 fn explain_unknown_prefix(error: Error, to: AsOf) -> Failure {
