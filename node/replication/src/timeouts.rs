@@ -146,12 +146,6 @@ impl Timeouts {
         Duration::from_secs(3).max(self.quorum())
     }
 
-    /// Returns how long a leaving node keeps retrying after an error once its data has started to move. This is long
-    /// enough for an election or the restart of a receiving node.
-    pub fn leave_interruption(self) -> Duration {
-        Duration::from_secs(15).max(self.quorum())
-    }
-
     /// Returns how long the leader works on a membership request of another node.
     pub fn admin_execution(self) -> Duration {
         Duration::from_secs(10).max(FIRST_ENTRY_TIMEOUT + self.probe(false) * 2 + self.probe(true))
@@ -226,7 +220,6 @@ mod tests {
                 (handover, it.abstention(), "a node that is cut off competes with the successor"),
                 (probe_round * 2, it.voter_grace_period(), "one missed probe costs a voter its vote"),
                 (it.quorum(), it.leader_wait(), "an election fails `safe-to-stop` and membership requests"),
-                (it.quorum(), it.leave_interruption(), "an election makes a leaving node give up"),
                 (FIRST_ENTRY_TIMEOUT + stop_probes(it), it.admin_execution(), "a refusal cannot name its reason"),
                 (it.admin_execution() + it.liveness_window(), it.admin_forward(), "the response comes too late"),
             ];
@@ -255,7 +248,6 @@ mod tests {
             (it.abstention(), 15),
             (it.voter_grace_period(), 10),
             (it.leader_wait(), 3),
-            (it.leave_interruption(), 15),
             (it.admin_execution(), 10),
             (it.admin_forward(), 13),
         ] {

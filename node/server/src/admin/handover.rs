@@ -4,7 +4,7 @@
 //!           live nodes have the votes and                    other nodes have
 //!           slots of absent nodes           --leave-on-stop  its slots
 //! Joining ─────────────────────────> Serving ────────> Leaving ─────────> removed
-//!                                       ^─────────────────┘ restarted
+//!                                       ^─────────────────┘ restarted, or all voters want to leave
 //! ```
 //!
 //! Orchestrators stop the next old node as soon as a new node is ready, so a new node reports ready only once another
@@ -34,9 +34,11 @@ use crate::service::kv::Keyspace;
 /// [`MAX_PAUSE`].
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// How long a stopping node retries if its request to leave the cluster fails. Docker kills a container after 10 s by
-/// default.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a stopping node retries although it has no prospect of leaving, because its view of the members may be out of
+/// date. Docker kills a container after 10 s by default.
+const HOPELESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a node that cannot leave yet says why.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Why this node cannot leave its cluster.
 #[derive(Debug, thiserror::Error)]
@@ -160,18 +162,67 @@ impl Handover {
     /// Hands off this node's slots, and then asks the leader to remove it. The cluster records no removal before that
     /// last step, so the node remains a member if its process exits early.
     ///
+    /// There is no timeout while the cause may pass, as when the leader or a receiver is down, because a node without a
+    /// persistent disk that exits as a member takes its vote and its slots with it.
+    ///
     /// # Errors
-    /// Returns the last [`LeaveError`] if the node is still unable to leave when the timeout expires.
+    /// Returns the last [`LeaveError`] if waiting cannot help.
     pub(crate) async fn leave_cluster(&self) -> Result<(), LeaveError> {
-        let mut deadline = Instant::now() + REFUSAL_TIMEOUT;
+        let mut hopeless_since = None;
+        let mut next_reminder = Instant::now();
         loop {
             match self.try_to_leave().await {
                 Ok(true) => return Ok(()),
-                Ok(false) => deadline = Instant::now() + self.replication.view.timeouts.leave_interruption(),
-                Err(why) if Instant::now() >= deadline => return Err(why),
-                Err(why) => log::debug!(reason:% = why; "this node cannot leave yet: {why}"),
+                Ok(false) => hopeless_since = None,
+                Err(why) if self.is_leaving_hopeless(&why) => {
+                    if hopeless_since.get_or_insert_with(Instant::now).elapsed() >= HOPELESS_TIMEOUT {
+                        return Err(why);
+                    }
+                }
+                Err(why) => {
+                    hopeless_since = None;
+                    self.stay_if_all_voters_leave();
+                    if Instant::now() >= next_reminder {
+                        next_reminder = Instant::now() + REMINDER_INTERVAL;
+                        log::warn!(
+                            reason:% = why;
+                            "this node cannot leave yet: {why}; it keeps trying (send the signal again to shut down and \
+                             remain a member)"
+                        );
+                    }
+                }
             }
             sleep(MAX_PAUSE).await;
+        }
+    }
+
+    fn is_leaving_hopeless(&self, why: &LeaveError) -> bool {
+        let view = &self.replication.view;
+        let list = view.member_list();
+        let is_last =
+            view.voters().into_iter().eq([view.me()]) && view.learners().iter().all(|id| list.is_read_replica(*id));
+        let is_broken = matches!(why, LeaveError::NotCaughtUp(ReadError::Storage(_)));
+        is_last || is_broken || view.cluster_id().is_none() || view.is_fenced()
+    }
+
+    /// If all voters have begun to leave at once, each waits for another to take over. So the one with the lowest id stays.
+    fn stay_if_all_voters_leave(&self) {
+        let view = &self.replication.view;
+        let mut voters = view.voters();
+        voters.retain(|id| !view.is_removed(*id));
+        if voters.first() == Some(&view.me()) && voters.iter().all(|id| view.is_departing(*id)) {
+            self.metadata.send_modify(|metadata| metadata.phase = Phase::Serving);
+        }
+    }
+
+    /// Warns if the other nodes need this node, which is about to stop as a member, for a quorum.
+    pub(crate) fn warn_if_stop_costs_quorum(&self) {
+        if let Some(cost) = ClusterHealth::cached(&self.replication).describe_cost_of_stop(self.replication.view.me()) {
+            log::warn!(
+                event = "quorum_lost";
+                "the cluster loses its quorum without this node: {cost} until this node or another missing member \
+                 returns. Keep this node's data directory, and start the node again"
+            );
         }
     }
 

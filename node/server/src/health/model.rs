@@ -233,6 +233,26 @@ impl ClusterHealth {
         self.unhealthy_nodes_blocker(receivers)
     }
 
+    /// Says which requests work now, but fail on the remaining nodes once node `id` has stopped.
+    pub(crate) fn describe_cost_of_stop(&self, id: Uuid) -> Option<String> {
+        let has_quorum = |lost: Option<Uuid>| {
+            let count =
+                |voters: &BTreeSet<Uuid>| voters.iter().filter(|it| Some(**it) != lost && self.is_up(**it)).count();
+            self.replicas.voter_sets.iter().all(|voters| count(voters) * 2 > voters.len())
+        };
+        let number = self.replicas.layout.node_number(id);
+        let slots = self.replicas.layout.slots.iter();
+        let lost_slots = slots.filter(|slot| self.is_slot_served(slot, None) && !self.is_slot_served(slot, number));
+        let kv = "writes and linearizable reads of /kv";
+        match (has_quorum(None) && !has_quorum(Some(id)), lost_slots.count()) {
+            _ if self.members().len() <= 1 => None,
+            (false, 0) => None,
+            (true, 0) => Some(format!("{kv} fail")),
+            (false, slots) => Some(format!("requests for {slots} of the ring's slots fail")),
+            (true, slots) => Some(format!("{kv}, and requests for {slots} of the ring's slots, fail")),
+        }
+    }
+
     /// Lists the reasons why the new node `id` must not report ready yet. This matters because an orchestrator stops
     /// the next node as soon as the new node is ready.
     ///

@@ -272,8 +272,10 @@ impl<P: ClientPort> Supervisor<P> {
             end = parts.run() => end,
             end = self.handle_stop_request(&parts) => end,
         };
-        if matches!(end, Ok(LifecycleEvent::Removed)) {
-            info!(event = "removed"; "this node was removed from its cluster");
+        match end {
+            Ok(LifecycleEvent::Removed) => info!(event = "removed"; "this node was removed from its cluster"),
+            Ok(LifecycleEvent::Stopped) => parts.handover.warn_if_stop_costs_quorum(),
+            _ => {}
         }
         self.shut_down(&parts, &end).await;
         if storage.cluster_id().is_some() && self.state != DirState::Isolated {

@@ -98,8 +98,10 @@ async fn a_node_leaves_on_sigterm_or_stays_a_member() {
     eventually("slots move", SOON, async || (ring.layout().await.ok()?.moving > 0).then_some(())).await;
     assert!(cluster.nodes[3].stop().await.success(), "the second signal interrupts");
     cluster.nodes[0].kill();
-    assert!(cluster.nodes[2].process.terminate(LATER).await.success());
-    assert!(cluster.nodes[2].process.has_logged("failed to leave the cluster"), "it would take the last majority");
+    cluster.nodes[2].process.send_terminate();
+    let is_refused = async || cluster.nodes[2].process.has_logged("cannot leave yet").then_some(());
+    eventually("a refusal, because it would take the last majority", LATER, is_refused).await;
+    assert!(cluster.nodes[2].stop().await.success());
     cluster.start_all().await;
     assert_eq!(cluster.nodes[3].id(&cluster.http).await, first);
 
@@ -173,4 +175,58 @@ async fn a_replacement_that_cannot_catch_up_fails_no_request_to_the_ring() {
     ask(&cluster, 0, &["--timeout", "90s", "wait", "safe-to-stop"]).await.exits(0);
     cluster.nodes[1].kill();
     read_and_write_keys(&cluster, new).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn a_node_keeps_trying_to_leave_until_the_leader_returns() {
+    let mut cluster = Plan::new(2).args(&["--leave-on-stop"]).start().await;
+    cluster.nodes[0].process.pause();
+    cluster.nodes[1].process.send_terminate();
+    let is_waiting = async || cluster.nodes[1].process.has_logged("cannot leave yet").then_some(());
+    eventually("the reason", SOON, is_waiting).await;
+    // The outage outlasts the time for which a node tries in a hopeless case.
+    let write = cluster.http.put(cluster.nodes[1].url("/kv/k?timeout=8s"), "").within(SOON);
+    assert!(!write.send().await.unwrap().is_ok());
+    cluster.nodes[0].process.resume();
+    assert!(cluster.nodes[1].process.wait(LATER).await.success());
+    assert!(cluster.nodes[1].process.has_logged("this node was removed from its cluster"));
+    cluster.http.put(cluster.nodes[0].url("/kv/k"), "").ok().await;
+
+    // The last node has nobody to wait for, and nobody to warn.
+    assert!(cluster.nodes[0].process.terminate(SOON).await.success());
+    assert!(cluster.nodes[0].process.has_logged("no other voter would remain"));
+    assert!(cluster.nodes.iter().all(|node| !node.process.has_logged("loses its quorum")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn all_nodes_exit_if_all_are_told_to_leave() {
+    let mut cluster = Plan::new(3).args(&["--leave-on-stop"]).start().await;
+    cluster.http.put(cluster.nodes[0].url("/d/k"), "").ok().await;
+    cluster.nodes.iter().for_each(|node| node.process.send_terminate());
+    for node in &mut cluster.nodes {
+        assert!(node.process.wait(LATER).await.success());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn only_the_node_whose_stop_costs_the_quorum_says_so() {
+    let mut cluster = Plan::new(3).start().await;
+    cluster.http.put(cluster.nodes[0].url("/d/k"), "").ok().await;
+    muster(&["-e", &cluster.endpoint(0), "wait", "safe-to-stop"]).await.exits(0);
+    let leader = cluster.leader().await;
+    let order = [1, 2, 0].map(|offset| (leader + offset) % 3);
+    for (stopped, node) in order.into_iter().enumerate() {
+        eventually("the node knows who is up", SOON, async || {
+            let health = cluster.status(node).await.health;
+            (health.iter().filter(|it| it.up).count() == 3 - stopped).then_some(())
+        })
+        .await;
+        cluster.nodes[node].stop().await;
+    }
+    let logs = order.map(|node| cluster.nodes[node].process.run_log());
+    assert_eq!(logs.each_ref().map(|log| log.contains("loses its quorum")), [false, true, false]);
+    assert!(logs[1].contains("of /kv, and requests for"), "{}", logs[1]);
 }
