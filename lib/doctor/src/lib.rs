@@ -43,7 +43,7 @@ pub const RESTORED_DISKS_ADVICE: &str = "Bring back the current disks if you hav
     clients and all nodes. (2) Run `muster-node recover --data-dir DIR` on each node, and choose the node whose log \
     ends with the highest term, then the highest entry. Pass over nodes whose log it marks as \
     diverged. The cluster will lack the /kv writes that only other disks \
-    have. (3) Run it there again with `--confirm CLUSTER_ID`, and start that node. (4) Run `muster-node rejoin \
+    have. (3) Run it there again with `--replace --confirm CLUSTER_ID`, and start that node. (4) Run `muster-node rejoin \
     --data-dir DIR --even-if-no-quorum` on each other node, and start it. (5) Start the clients once `muster status \
     ring` lists each node only once; until then, reads of the ring can fail or miss keys. See \
     docs/operations/machine-snapshots.md";

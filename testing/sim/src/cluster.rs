@@ -309,7 +309,7 @@ impl Cluster {
         assert!(!self.sim.runs(node), "the node still runs");
         self.nodes[node].alone = true;
         let dir = &self.nodes[node].dir;
-        let recover = Recover { confirm: Some(cluster), even_if_reached: true, ..Recover::default() };
+        let recover = Recover { confirm: Some(cluster), replace: true, even_if_reached: true, ..Recover::default() };
         self.sim.within(node, || {
             // The recovery would try to connect to the known peers with real sockets.
             Identity::open(dir, true)

@@ -34,7 +34,7 @@ const EQUAL_LIMIT: Millis = 60_000;
 /// The time for the last operations of the clients.
 const LAST_OPERATIONS: Millis = 10_000;
 /// How long clients write to two clusters after a wrong recovery.
-const TWO_CLUSTERS: Millis = 4_000;
+const TWO_CLUSTERS: Millis = 12_000;
 /// More than a packet takes on a good network.
 const IN_TRANSIT: Millis = 10;
 /// The number of attempts to list the keys of the nodes.

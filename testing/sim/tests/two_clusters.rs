@@ -35,6 +35,13 @@ fn fenced(machines: &Cluster, machine: usize) -> Option<()> {
     machines.inspect(machine, |it| it.view.is_fenced())?.then_some(())
 }
 
+fn set_links_cut(machines: &mut Cluster, machine: usize, is_cut: bool) {
+    for other in (0..MACHINES).filter(|other| *other != machine) {
+        machines.sim.link(machine, other, |link| link.cut = is_cut);
+        machines.sim.link(other, machine, |link| link.cut = is_cut);
+    }
+}
+
 impl Network {
     fn start(seed: u64) -> Self {
         let mut machines = Cluster::new(seed, MACHINES);
@@ -178,7 +185,10 @@ fn a_takeover_fences_a_running_quorum_and_can_be_undone() {
     let Network { mut machines, ids, .. } = Network::start(1);
     (2..6).for_each(|machine| machines.stop(machine, false));
     machines.recover(2, ids[0]).unwrap();
+    set_links_cut(&mut machines, 2, true);
     machines.start(2);
+    until(&mut machines, "the takeover", |machines| machines.inspect(2, |it| it.view.leader())?);
+    set_links_cut(&mut machines, 2, false);
     // The two only remember its address.
     until(&mut machines, "two fences", |machines| (0..2).try_for_each(|machine| fenced(machines, machine)));
     assert!(!ask(&machines, 0, put("lost")).wait(&mut machines).is_acked());
@@ -196,6 +206,40 @@ fn a_takeover_fences_a_running_quorum_and_can_be_undone() {
         run_for(&mut machines, 8_000);
         assert_eq!(ask(&machines, 0, put("later")).wait(&mut machines).is_acked(), !is_running);
     }
+}
+
+#[test]
+fn a_recovered_node_waits_until_the_old_cluster_has_lost_its_quorum() {
+    let Network { mut machines, ids, .. } = Network::start(1);
+    (2..6).for_each(|machine| machines.stop(machine, false));
+    machines.recover(2, ids[0]).unwrap();
+    let assert_nothing_is_replaced_after = |machines: &mut Cluster, time| {
+        run_for(machines, time);
+        assert_eq!(cluster_of(machines, 2), None);
+        assert!(ask(machines, 0, put("kept")).wait(machines).is_acked());
+    };
+
+    // A crash behind a broken link does not count as the first run.
+    set_links_cut(&mut machines, 2, true);
+    machines.start(2);
+    run_for(&mut machines, 2_000);
+    machines.stop(2, true);
+    set_links_cut(&mut machines, 2, false);
+    machines.start(2);
+    assert_nothing_is_replaced_after(&mut machines, 20_000);
+
+    // Neither a restart of the old cluster nor a broken link lets it go on.
+    (0..2).for_each(|machine| machines.stop(machine, false));
+    run_for(&mut machines, 5_000);
+    (0..2).for_each(|machine| machines.start(machine));
+    assert_nothing_is_replaced_after(&mut machines, 15_000);
+    set_links_cut(&mut machines, 2, true);
+    assert_nothing_is_replaced_after(&mut machines, 25_000);
+    set_links_cut(&mut machines, 2, false);
+
+    machines.stop(1, false);
+    until(&mut machines, "the fence of the survivor", |machines| fenced(machines, 0));
+    assert!(ask(&machines, 2, put("new")).wait(&mut machines).is_acked());
 }
 
 #[test]

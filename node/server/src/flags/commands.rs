@@ -15,8 +15,7 @@ pub enum NodeCommand {
     ///
     /// Stop the node first. Without --confirm, this command changes nothing: it shows what is on the disk and what
     /// would be lost, so that you can compare the surviving disks. With --confirm, the node becomes the only voter of a
-    /// new cluster that holds this disk's data, and replaces the old one. Old nodes that hear of it are fenced, and join it
-    /// after `rejoin`. Read docs/operations/recovery.md.
+    /// new cluster that holds this disk's data. That needs --replace or --isolated. Read docs/operations/recovery.md.
     Recover(Recover),
     /// After `recover` on another disk, prepares this survivor to join the new cluster
     ///
@@ -134,6 +133,11 @@ pub struct Recover {
     /// this flag.
     #[arg(long, value_name = "CLUSTER_ID")]
     pub confirm: Option<Uuid>,
+
+    /// The new cluster replaces the old one. Clients and registries follow it. Old nodes that hear of it are fenced, and
+    /// join it after `rejoin`. The node does not start to serve while it reaches a leader of the old cluster.
+    #[arg(long, conflicts_with = "isolated")]
+    pub replace: bool,
 
     /// Replace no cluster, and only make this copy of a data directory readable. Its node ignores --peer,
     /// --registry-address, --join and --archive. This also works on quarantined ring files in DIR/ring.

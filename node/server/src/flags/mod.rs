@@ -623,7 +623,7 @@ mod tests {
         assert!(run(&["recover", "--confirm", "yes"]).unwrap_err().contains("--confirm"));
         let command = Flags::command();
         let recover = command.find_subcommand("recover").unwrap();
-        for name in ["confirm", "even_if_reached", "keep_later_entries"] {
+        for name in ["confirm", "replace", "even_if_reached", "keep_later_entries"] {
             let arg = recover.get_arguments().find(|arg| arg.get_id() == name).unwrap();
             assert!(arg.get_env().is_none(), "{name} must not be left in an environment");
         }

@@ -12,6 +12,7 @@ mod error;
 mod exposure;
 pub(crate) mod joining;
 pub mod parts;
+mod predecessor;
 mod rebuild;
 mod services;
 pub mod supervisor;

@@ -10,6 +10,7 @@
 //! ```
 //!
 //! - The supervisor keeps the data directory's lock and state, the client port and the stop requests in every phase.
+//! - A recovered node opens its peer port only once the old cluster has no leader (`predecessor`).
 //! - It uses neither HTTP nor signals itself, so the simulation runs it too.
 
 use std::collections::BTreeSet;
@@ -35,6 +36,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::parts::{LifecycleEvent, NodeParts, RebuildCause};
+use super::predecessor::{Clearance, PredecessorCheck};
 use super::rebuild::Applicant;
 use super::{StartError, crashes, exposure};
 use crate::admin::events;
@@ -237,6 +239,20 @@ impl<P: ClientPort> Supervisor<P> {
         }
         self.flags.data.has_users = peer_filter.has_users();
 
+        let mut is_known_to_be_alone = false;
+        if let (Mode::Member, Some(predecessor), Some(own_cluster)) =
+            (&mode, identity.predecessor(), storage.cluster_id())
+        {
+            let (peer_keys, credentials) = (self.peer_keys.as_ref(), &self.registry_credentials());
+            let check = PredecessorCheck { flags: &self.flags, peer_keys, credentials, predecessor, own_cluster };
+            let Some(clearance) = self.stop_requests.unless_stopped(check.wait_for_clearance(&mut self.port)).await
+            else {
+                return Ok(LifecycleEvent::Stopped);
+            };
+            is_known_to_be_alone = clearance? == Clearance::Alone;
+            identity.begin_takeover()?;
+        }
+
         let starting = WaitKind::Starting.because("finding this node's address, and replaying the log");
         let http_at = self.port.stand_by(&self.flags, starting).await?;
         let (sockets, peer_at, discovery) = match mode {
@@ -257,7 +273,7 @@ impl<P: ClientPort> Supervisor<P> {
 
         let (flags, peer_keys) = (Arc::new(self.flags.clone()), self.peer_keys.clone());
         let (identity, peer_filter) = (Arc::new(identity.into()), Arc::new(peer_filter));
-        let context = NodeContext { flags, identity, discovery, peer_keys, peer_filter, mode };
+        let context = NodeContext { flags, identity, discovery, peer_keys, peer_filter, mode, is_known_to_be_alone };
         let starting = NodeParts::start(context, storage.clone(), sockets, http_at);
         let parts = match self.stop_requests.unless_stopped(starting).await {
             None => return Ok(LifecycleEvent::Stopped),

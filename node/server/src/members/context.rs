@@ -30,6 +30,8 @@ pub struct NodeContext {
     pub(crate) peer_filter: Arc<PeerFilter>,
     /// Decides which parts are built.
     pub mode: Mode,
+    /// Whether this is the first run of a recovered node, which has just searched for other members, and found none.
+    pub(crate) is_known_to_be_alone: bool,
 }
 
 /// How a node runs, which decides its parts. The supervisor derives it at each start or restart.
@@ -55,7 +57,7 @@ impl NodeContext {
     pub fn alone(flags: Flags, identity: Identity, storage: &Storage, mode: Mode) -> Self {
         let peer_filter = Arc::new(PeerFilter::new(&flags.allowed_networks, None, storage, &mode, BTreeSet::new()));
         let (flags, identity) = (Arc::new(flags), Arc::new(identity.into()));
-        Self { flags, identity, discovery: None, peer_keys: None, peer_filter, mode }
+        Self { flags, identity, discovery: None, peer_keys: None, peer_filter, mode, is_known_to_be_alone: false }
     }
 
     pub(crate) fn restored(&self) -> Option<&RestoredData> {

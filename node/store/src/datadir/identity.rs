@@ -1,6 +1,6 @@
 //! This node's identity, stored as a small JSON file in the data directory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -50,6 +50,9 @@ struct IdentityFile {
     /// The takeover that has fenced this node. It outlasts `rejoin`, so that the node never returns to a replaced cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     takeover: Option<Takeover>,
+    /// What a recovery is about to replace, until this node has announced that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    predecessor: Option<Predecessor>,
     /// Whether the last leader that this node has met lacked some of its committed entries.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_diverged: bool,
@@ -83,6 +86,15 @@ pub struct Takeover {
     /// returned without its disk, and bootstrapped a second cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_accident: bool,
+}
+
+/// The cluster from whose disk a node was recovered, and which may still be running.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Predecessor {
+    /// Its id. There are several if the disk was recovered again before it had served.
+    pub clusters: BTreeSet<Uuid>,
+    /// The last known peer addresses of its members.
+    pub addresses: BTreeSet<SocketAddr>,
 }
 
 /// The identity stored in a data directory.
@@ -248,6 +260,7 @@ impl Identity {
             left: false,
             is_new: true,
             is_isolated: false,
+            predecessor: None,
             has_diverged: false,
             is_only_voter: false,
             restored_from: None,
@@ -325,10 +338,18 @@ impl Identity {
         self.update_and_save(|content| content.supports = Some(bootstrap_node))
     }
 
-    /// Gives this node a new id for the cluster that a recovery creates from its data. Clears the peers, because they
-    /// belong to the old cluster.
-    pub fn reset_for_recovery(&mut self, id: Uuid, is_isolated: bool) -> Result<(), IdentityError> {
+    /// Gives this node a new id for the cluster that a recovery creates from the data of `old_cluster`. The peers belong to
+    /// that cluster, so they move to the [`Predecessor`].
+    pub fn reset_for_recovery(&mut self, id: Uuid, old_cluster: Uuid, is_isolated: bool) -> Result<(), IdentityError> {
+        let mut predecessor = self.content.predecessor.clone().unwrap_or_default();
+        predecessor.clusters.insert(old_cluster);
+        // If this disk is a copy, the original may still run at this node's own address.
+        let own_host = self.content.external.or_else(|| self.advertised_host()?.parse().ok());
+        predecessor
+            .addresses
+            .extend(self.member_addresses().chain(own_host.zip(self.content.peer_port).map(SocketAddr::from)));
         self.update_and_save(|content| {
+            content.predecessor = (!is_isolated).then_some(predecessor);
             content.id = id;
             content.bootstrap_claim = None;
             content.supports = None;
@@ -340,6 +361,16 @@ impl Identity {
             content.external = None;
             content.peers.clear();
         })
+    }
+
+    /// Returns what this node's recovery replaces, unless the takeover has begun.
+    pub fn predecessor(&self) -> Option<&Predecessor> {
+        self.content.predecessor.as_ref()
+    }
+
+    /// Records that the takeover begins. Call this before any node, registry or client can hear of it.
+    pub fn begin_takeover(&mut self) -> Result<(), IdentityError> {
+        self.update_and_save(|content| content.predecessor = None)
     }
 
     /// Whether this node must join a cluster instead of bootstrapping, because its quarantined data belonged to a
@@ -511,7 +542,7 @@ mod tests {
         first.set_peer_addresses(vec!["10.0.0.2:8051".into()]).unwrap();
         first.mark_as_left_cluster().unwrap();
         let id = Uuid::new_v4();
-        first.reset_for_recovery(id, false).unwrap();
+        first.reset_for_recovery(id, Uuid::nil(), false).unwrap();
         let again = Identity::open(dir.path(), true).unwrap();
         assert_eq!((again.id(), again.ports(), again.cluster_name()), (id, (Some(1), Some(2)), Some("muster")));
         assert!(again.peer_addresses().is_empty() && !again.has_left_cluster());

@@ -23,7 +23,9 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         // Run the command on the disconnected machine. Where the other nodes answer, it refuses to work.
         let mut recover = Command::new("ip");
         recover.args(["netns", "exec", &world.net.namespace(alone)]).arg(binaries::program("muster-node"));
-        recover.args(["recover", "--confirm", &cluster, "--data-dir"]).arg(world.cluster.nodes[alone].dir());
+        recover
+            .args(["recover", "--replace", "--confirm", &cluster, "--data-dir"])
+            .arg(world.cluster.nodes[alone].dir());
         let told = recover.output().map_err(|error| format!("ip: {error}"))?;
         if !told.status.success() {
             return Err(format!("recover: {}", String::from_utf8_lossy(&told.stderr).trim()));

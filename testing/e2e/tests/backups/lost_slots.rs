@@ -26,7 +26,7 @@ async fn stopped_voter_and_replica(paths: &[&str]) -> (Cluster, String) {
 }
 
 async fn recover_from_replica(cluster: &mut Cluster, id: &str) {
-    recover(cluster.nodes[1].dir(), &["--confirm", id]).await.exits(0);
+    recover(cluster.nodes[1].dir(), &["--replace", "--confirm", id]).await.exits(0);
     cluster.nodes[1].process.args_mut().retain(|arg| arg != "--replica");
     cluster.nodes[1].start().await;
     muster(&["-e", &cluster.endpoint(1), "wait", "leader", "--timeout", "40s"]).await.exits(0);

@@ -13,7 +13,7 @@ use muster_e2e::cli::{CommandOutput, run};
 use muster_e2e::cluster::SOON;
 use muster_e2e::directory::{copy, edit};
 use muster_e2e::keys::{new_key, write_secret_file};
-use muster_e2e::{Cluster, Load, Plan, eventually};
+use muster_e2e::{Cluster, Load, Node, Plan, eventually};
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -97,20 +97,25 @@ async fn a_cluster_continues_from_one_of_three_disks() {
     })
     .await;
     let dir = cluster.nodes[survivor].dir().to_owned();
-    let said = recover(&dir, &["--confirm", &old.to_string()]).await.exits(1);
+    let said = recover(&dir, &["--replace", "--confirm", &old.to_string()]).await.exits(1);
     assert!(said.err.contains("another process uses this data dir"), "{}", said.err);
     cluster.nodes[survivor].kill();
 
     let said = recover(&dir, &[]).await.exits(0);
-    for part in
-        [old.to_string().as_str(), "(this node)", "PERMANENTLY LOST", "--confirm", "Copy this data directory first"]
-    {
+    for part in [
+        old.to_string().as_str(),
+        "(this node)",
+        "PERMANENTLY LOST",
+        "--replace",
+        "--confirm",
+        "Copy this data directory first",
+    ] {
         assert!(said.out.contains(part), "`{part}` is not in\n{}", said.out);
     }
-    let said = recover(&dir, &["--confirm", &Uuid::new_v4().to_string()]).await.exits(1);
+    let said = recover(&dir, &["--replace", "--confirm", &Uuid::new_v4().to_string()]).await.exits(1);
     assert!(said.err.contains("nothing was changed"), "{}", said.err);
-    recover(&dir, &["--confirm", &old.to_string()]).await.exits(0);
-    let said = recover(&dir, &["--confirm", &old.to_string()]).await.exits(0);
+    recover(&dir, &["--replace", "--confirm", &old.to_string()]).await.exits(0);
+    let said = recover(&dir, &["--replace", "--confirm", &old.to_string()]).await.exits(0);
     assert!(said.out.contains("already done"), "{}", said.out);
 
     cluster.nodes[survivor].start().await;
@@ -215,7 +220,7 @@ async fn new_nodes_wait_for_the_survivor_with_a_wiped_registry() {
     for node in lost {
         cluster.nodes[node].start().await;
     }
-    recover(cluster.nodes[survivor].dir(), &["--confirm", &old.to_string()]).await.exits(0);
+    recover(cluster.nodes[survivor].dir(), &["--replace", "--confirm", &old.to_string()]).await.exits(0);
     for node in lost {
         let is_waiting = async || cluster.nodes[node].process.has_logged("2 of 3").then_some(());
         eventually("the registry has told the node to wait for a third one", SOON, is_waiting).await;
@@ -258,12 +263,12 @@ async fn the_survivor_with_the_newer_log_can_be_identified() {
     }
     // The command must refuse while another survivor runs, because that one may have newer data.
     let [dir, other] = [ahead, behind].map(|node| cluster.nodes[node].dir().to_owned());
-    let said = recover(&other, &["--confirm", &old]).await.exits(1);
+    let said = recover(&other, &["--replace", "--confirm", &old]).await.exits(1);
     assert!(said.err.contains("a process is listening at"), "{}", said.err);
     cluster.nodes[ahead].kill();
     let [here, there] = [recover(&dir, &[]).await.exits(0), recover(&other, &[]).await.exits(0)];
     assert!(ends_with(&here) > ends_with(&there), "{}{}", here.out, there.out);
-    recover(&dir, &["--confirm", &old]).await.exits(0);
+    recover(&dir, &["--replace", "--confirm", &old]).await.exits(0);
     cluster.nodes[ahead].start().await;
     cluster.usable().await;
     assert_eq!(cluster.everything(ahead, "later/").await.len(), 20);
@@ -300,13 +305,13 @@ async fn an_encrypted_cluster_continues_with_the_same_keys() {
     let lost = [leader, (leader + 2) % 3];
     cluster.nodes[survivor].kill();
     let dir = cluster.nodes[survivor].dir().to_owned();
-    let said = recover(&dir, &["--confirm", &old]).await.exits(1);
+    let said = recover(&dir, &["--replace", "--confirm", &old]).await.exits(1);
     assert!(said.err.contains("a process is listening at"), "survivors are found despite encryption: {}", said.err);
     for node in lost {
         cluster.nodes[node].kill();
         cluster.nodes[node].wipe();
     }
-    recover(&dir, &["--confirm", &old]).await.exits(0);
+    recover(&dir, &["--replace", "--confirm", &old]).await.exits(0);
     cluster.nodes[survivor].start().await;
     cluster.usable().await;
     for node in lost {
@@ -334,4 +339,52 @@ async fn an_encrypted_cluster_continues_with_the_same_keys() {
             .count(),
         3
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn a_recovered_copy_waits_while_the_old_cluster_has_a_leader() {
+    let mut cluster = Plan::new(3).args(&["--heartbeat", "200ms", "--election-timeout", "1500ms"]).start().await;
+    let old = cluster_id(&cluster, 0).await.to_string();
+    let spare = cluster.add(&[]);
+    let dir = cluster.nodes[spare].dir().to_owned();
+    cluster.nodes[2].stop().await;
+    copy(cluster.nodes[2].dir(), &dir).unwrap();
+    cluster.nodes[2].start().await;
+    // The copy is on another machine, and knows only the registry.
+    edit(&dir.join("identity.json"), |identity| {
+        ["http_port", "peer_port", "voters"].into_iter().for_each(|field| drop(identity.remove(field)));
+        identity.insert("peers".to_owned(), serde_json::json!([]));
+    })
+    .unwrap();
+    let said = recover(&dir, &["--confirm", &old]).await.exits(1).err;
+    assert!(said.contains("needs --replace or --isolated"), "{said}");
+    recover(&dir, &["--replace", "--isolated", "--confirm", &old]).await.exits(2);
+    recover(&dir, &["--replace", "--confirm", &old]).await.exits(0);
+
+    let address = std::net::SocketAddr::from((muster_e2e::cluster::own_loopback(), 8050));
+    let url = format!("http://{address}");
+    cluster.nodes[spare].set_http(address);
+    for _ in 0..2 {
+        cluster.nodes[spare].spawn();
+        let checks = eventually("the reason", SOON, async || {
+            let response = cluster.http.get(format!("{url}/readyz")).send().await.ok()?;
+            Some(response.text()).filter(|text| response.status == 503 && text.contains("still has a leader"))
+        })
+        .await;
+        let doctor = run("muster", &["-e", &url, "doctor", "--timeout", "2s"], b"").await;
+        for text in [checks, cluster.nodes[spare].process.run_log(), doctor.out + &doctor.err] {
+            assert!(text.contains(&old) && text.contains("--isolated"), "{text}");
+        }
+        assert_eq!(put(&cluster, 0, "db", "10s").await.0 / 100, 2);
+        assert_eq!(cluster.status(0).await.replaced_by, None);
+        assert!(cluster.nodes[spare].stop().await.success());
+    }
+
+    // A survivor without a leader does not hold it up.
+    cluster.nodes[1..3].iter_mut().for_each(Node::kill);
+    eventually("no leader", SOON, async || cluster.status(0).await.leader.is_none().then_some(())).await;
+    cluster.nodes[spare].start().await;
+    eventually("a write", SOON, async || (put(&cluster, spare, "k", "1s").await.0 / 100 == 2).then_some(())).await;
+    wait_until_superseded(&cluster, 0, cluster_id(&cluster, spare).await).await;
 }

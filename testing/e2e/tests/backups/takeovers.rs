@@ -199,7 +199,7 @@ impl Sites {
             let preview = self.follow(node, "muster-node recover --data-dir DIR").await;
             assert!(preview.contains("DID NOT VOTE") && preview.contains("NO PART OF THE RING"), "{preview}");
         }
-        self.follow(B.start, "muster-node recover --data-dir DIR --confirm CLUSTER_ID").await;
+        self.follow(B.start, "muster-node recover --data-dir DIR --replace --confirm CLUSTER_ID").await;
         self.restart_as_voter(B.start).await;
         self.cli(B.start, "put first-write 1 --timeout 30s").await.exits(0);
         for node in B.skip(1) {
@@ -535,7 +535,7 @@ async fn a_registry_that_returns_with_an_old_node_sends_clients_to_the_successor
     let old = cluster.status(0).await.cluster_id.unwrap().to_string();
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.registry.process.kill();
-    super::recovery::recover(cluster.nodes[2].dir(), &["--confirm", &old]).await.exits(0);
+    super::recovery::recover(cluster.nodes[2].dir(), &["--replace", "--confirm", &old]).await.exits(0);
     cluster.nodes[2].start().await;
     muster(&["-e", &cluster.endpoint(2), "put", "db", "new", "--timeout", "30s"]).await.exits(0);
 

@@ -602,7 +602,7 @@ async fn the_ring_continues_from_one_disk() {
     std::fs::create_dir_all(&dir).unwrap();
     std::fs::rename(&kept, dir.join("ring")).unwrap();
     let survivor = cluster.nodes[0].dir().display().to_string();
-    run("muster-node", &["recover", "--data-dir", &survivor, "--confirm", &id], b"").await.exits(0);
+    run("muster-node", &["recover", "--data-dir", &survivor, "--replace", "--confirm", &id], b"").await.exits(0);
     cluster.nodes[0].start().await;
     for number in 0..50 {
         assert_eq!(get(&cluster, 0, &format!("key{number}")).await.body, b"kept");

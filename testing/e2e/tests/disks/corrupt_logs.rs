@@ -150,7 +150,8 @@ async fn recover_salvages_an_only_voter_that_needs_a_corrupt_entry() {
         assert_eq!(preview.matches("LOST  entry").count(), 2, "{preview}");
         assert!(read_files() == before);
 
-        let done = recover(&cluster, &[flags, &["--confirm", &old.to_string()]].concat()).await.exits(0).out;
+        let done =
+            recover(&cluster, &[flags, &["--replace", "--confirm", &old.to_string()]].concat()).await.exits(0).out;
         let originals = done.split_once("The original files are in ").unwrap().1.trim().trim_end_matches('.');
         for (content, path) in before.iter().filter(|(_, path)| path.parent() != Some(&dir)) {
             let kept = std::path::Path::new(originals).join(path.strip_prefix(&dir).unwrap());

@@ -96,7 +96,7 @@ async fn recover_as_advised(cluster: &mut Cluster) {
         ends.push((!preview.out.contains("DIVERGED"), ends_with(&preview)));
     }
     let newest = (0..ends.len()).max_by_key(|node| ends[*node]).unwrap();
-    recover(cluster.nodes[newest].dir(), &["--confirm", &id]).await.exits(0);
+    recover(cluster.nodes[newest].dir(), &["--replace", "--confirm", &id]).await.exits(0);
     cluster.nodes[newest].start().await;
     for node in (0..ends.len()).filter(|node| *node != newest) {
         run(

@@ -53,7 +53,7 @@ async fn the_advice_of_recover_keeps_the_ring_data_of_all_survivors() {
     let mut cluster = start_five().await;
     let id = cluster.status(0).await.cluster_id.unwrap().to_string();
     cluster.nodes.iter_mut().for_each(Node::kill);
-    let advice = run_in(cluster.nodes[0].dir(), &["recover", "--confirm", &id]).await.exits(0).out;
+    let advice = run_in(cluster.nodes[0].dir(), &["recover", "--replace", "--confirm", &id]).await.exits(0).out;
     let command = "muster-node rejoin --data-dir DIR --even-if-no-quorum";
     assert!(advice.contains(command), "{advice}");
     cluster.nodes[0].start().await;

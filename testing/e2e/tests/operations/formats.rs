@@ -198,7 +198,7 @@ async fn write_fixture(to: &Path) {
     cluster.nodes.iter_mut().for_each(Node::kill);
 
     // A recovery leaves its commands in the log, and all later commands follow them.
-    recover(&dir, &["--confirm", &lost_cluster.to_string()]).await.exits(0);
+    recover(&dir, &["--replace", "--confirm", &lost_cluster.to_string()]).await.exits(0);
     // The node records the archive's path, so that path is relative.
     fs::create_dir(to.join("archive")).unwrap();
     let (process, program) = (&mut cluster.nodes[0].process, binaries::program("muster-node").canonicalize().unwrap());

@@ -199,7 +199,7 @@ async fn previews_and_refused_commands_change_no_file() {
     for (args, status, text) in [
         (&["check"][..], 0, "intact"),
         (&["recover"], 0, "--confirm"),
-        (&["recover", "--confirm", &id], 1, "--even-if-reached"),
+        (&["recover", "--replace", "--confirm", &id], 1, "--even-if-reached"),
         (&["rejoin"], 1, "--even-if-no-quorum"),
     ] {
         let output = run_in(dir, args).await.exits(status);

@@ -13,7 +13,7 @@ use super::Configuration;
 #[derive(Debug)]
 pub struct Ancestry {
     pub(in crate::raft) configuration: watch::Receiver<Configuration>,
-    /// The settings that were not yet applied at the start. A recovered node may wait 20 s before it applies them.
+    /// The settings that were not yet applied at the start. A recovered node applies them only once it leads.
     pub(in crate::raft) pending_settings: BTreeMap<String, String>,
 }
 

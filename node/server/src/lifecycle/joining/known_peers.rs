@@ -140,6 +140,11 @@ impl ClusterJoiner {
     /// Tells the vote guard which other nodes may exist, so that it can ask them whether this node's disk is an old
     /// copy.
     pub(super) async fn report_peers_to_vote_guard(&self) {
+        // A second search would delay the first write, while the takeover is already announced.
+        if self.context.is_known_to_be_alone {
+            let alone = MemberHints { known_addresses: Vec::new(), registries: RegistryListing::NoOtherMembers };
+            return self.replication.guard.handle_member_hints(alone);
+        }
         let mut remembered = self.context.saved_peer_addresses().await;
         remembered.extend(self.resolve_join_addresses().await);
         let tell = |registries| {

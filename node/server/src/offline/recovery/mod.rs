@@ -11,7 +11,8 @@
 //!
 //! Only an operator can know that the other disks are gone, so a node never recovers automatically.
 //!
-//! The new cluster replaces the old one, and fences its nodes. With `--isolated`, it is only a copy to read from.
+//! With `--replace`, the new cluster replaces the old one, and fences its nodes, once `lifecycle/predecessor.rs` has found
+//! no leader among them. With `--isolated`, it is only a copy to read from.
 //!
 //! The survivor continues with **a new cluster id and a new node id**. Nodes of different clusters never exchange an
 //! entry or a vote. So no old disk can take part in the new cluster, not even a copy of the survivor's own.
@@ -76,6 +77,13 @@ pub enum RecoveryError {
         /// The cluster id in the data directory.
         found: Uuid,
     },
+    /// The operator has not said what the new cluster is for.
+    #[error(
+        "--confirm needs --replace or --isolated; nothing was changed. With --replace, the new cluster takes the clients \
+         of the old one, and fences its nodes. With --isolated, this directory becomes a copy to read from, which can run \
+         next to the real cluster"
+    )]
+    NoPurpose,
     /// The node is the only voter already.
     #[error(
         "this node is the only voter of its cluster, so it needs no recovery; nothing was changed. Start the node. If it \
@@ -133,6 +141,9 @@ pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, Reco
         return Ok(format!("Done. The ring files are an isolated copy now.\n{}\n", describe_isolated_start(dir)));
     }
     let Some(given) = recover.confirm else { return preview_recovery(dir, recover) };
+    if !recover.replace && !recover.isolated {
+        return Err(RecoveryError::NoPurpose);
+    }
     let (locked, _, action) = Command::Recover.lock(dir)?;
     let dir = locked.path();
     if action == Action::FinishRecovery {
@@ -308,7 +319,7 @@ fn execute_recovery_plan(locked: &LockedDir, plan: &Plan) -> Result<(), Recovery
     let (dir, storage) = (locked.path(), &open_storage(locked)?);
     if storage.cluster_id() != Some(plan.to) {
         offline::force_single_voter(storage, &plan.to_recovery_entries()).map_err(io_error(&dir.join(LOG)))?;
-        Identity::open(dir, true)?.reset_for_recovery(plan.node, plan.is_isolated)?;
+        Identity::open(dir, true)?.reset_for_recovery(plan.node, plan.from, plan.is_isolated)?;
         // Delete the `witness` file, in which this node recorded the state of the old cluster's nodes in order to
         // detect rolled-back disks.
         let witness = dir.join(WITNESS);

@@ -23,7 +23,7 @@ use crate::offline::restore::describe_isolated_start;
 /// What a recovery means for the other nodes.
 pub(super) const TAKEOVER_NOTE: &str = "The new cluster has a new id, and replaces the old one. Old nodes that hear of it \
     are fenced, and can join it only after `muster-node rejoin`. Do not empty their disks, which hold parts of the ring. \
-    To only read this disk, add --isolated.";
+    To only read this disk, use --isolated instead of --replace.";
 
 /// Formats a summary of the surviving node's data, which the operator can compare with the summaries of other disks.
 pub(super) fn describe_disk(dir: &Path, survivor: &Survivor) -> String {
@@ -75,7 +75,7 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor, is_isolate
     let mut text = format!(
         "Nothing was changed. If you can still bring back {} of the {} voters with their disks, do that: then nothing \
          is lost.\nIf they are permanently lost, this node can continue alone:\n\n  muster-node recover --data-dir {} \
-         --confirm {cluster_id}\n\n",
+         --replace --confirm {cluster_id}\n\n",
         found.voters.len() / 2 + 1,
         found.voters.len(),
         shell_quote_path(dir)
@@ -170,7 +170,8 @@ pub(super) fn describe_recovery_result(dir: &Path, plan: &Plan) -> String {
     }
     format!(
         "Done. Node {} is the only voter of cluster {}, which replaces {}. New \
-         revisions are {SKIPPED_REVISIONS} higher.\nStart the node as before, but without --replica. Each other surviving disk may have the \
+         revisions are {SKIPPED_REVISIONS} higher.\nStart the node as before, but without --replica, and wait until it \
+         serves. It does not while it reaches a leader of the old cluster. Each other surviving disk may have the \
          last copy of ring data, so run this there, and then start its node:\n\n  muster-node rejoin --data-dir DIR \
          --even-if-no-quorum\n\nStart only the machines whose disks are lost with empty data directories.\n",
         plan.node, plan.to, plan.from

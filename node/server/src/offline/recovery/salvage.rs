@@ -174,7 +174,7 @@ fn format_advice(dir: &Path, identity: &Identity, cluster_id: Uuid, recover: &Re
     format!(
         "\nNothing was changed. If the other nodes have a quorum, start this node: it rebuilds itself, and nothing is \
          lost. If another node's disk is intact, recover from that disk.\nOtherwise this node can continue alone:\n\n  \
-         muster-node recover --data-dir {} --confirm {cluster_id}{flag}\n\n\
+         muster-node recover --data-dir {} --replace --confirm {cluster_id}{flag}\n\n\
          - An entry can hold many acknowledged writes. Those marked LOST, and those that only other nodes had, are \
          PERMANENTLY LOST.\n{losses}\
          - Without --keep-later-entries, /kv returns to the moment before the first lost entry. With it, the later writes \

@@ -77,7 +77,7 @@ fn filled() -> (tempfile::TempDir, Uuid) {
 }
 
 fn recover(confirm: Option<Uuid>) -> Recover {
-    Recover { confirm, ..Recover::default() }
+    Recover { confirm, replace: true, ..Recover::default() }
 }
 
 /// All of the log that a node would go on with.
@@ -92,6 +92,7 @@ fn check(dir: &Path, me: Uuid) {
     assert!(!is_recovery_unfinished(dir) && !dir.join("witness").exists());
     let identity = Identity::open(dir, true).unwrap();
     assert_ne!(identity.id(), me);
+    assert_eq!(identity.predecessor().unwrap().clusters, BTreeSet::from([OLD]));
     {
         assert!(storage::read_cluster_id(dir).unwrap().is_some_and(|id| id != OLD));
         let found = read_disk_contents(dir).unwrap();
@@ -111,6 +112,14 @@ fn check(dir: &Path, me: Uuid) {
 }
 
 #[test]
+fn a_recovery_needs_a_purpose() {
+    let (dir, _) = filled();
+    let refused = run_recover_command(dir.path(), &Recover { replace: false, ..recover(Some(OLD)) });
+    assert!(matches!(refused, Err(RecoveryError::NoPurpose)), "{refused:?}");
+    assert_eq!(open_storage(dir.path()).unwrap().cluster_id(), Some(OLD));
+}
+
+#[test]
 fn a_look_shows_what_survived_and_changes_nothing() {
     let (dir, me) = filled();
     let before = log_of(dir.path());
@@ -121,7 +130,7 @@ fn a_look_shows_what_survived_and_changes_nothing() {
         "entry 12 of term 3".to_owned(),
         "applied up to entry 8".to_owned(),
         "8 is applied, and 4 further writes".to_owned(),
-        format!("--confirm {OLD}"),
+        format!("--replace --confirm {OLD}"),
         "PERMANENTLY LOST".to_owned(),
         "2 of the 3 voters".to_owned(),
     ] {
@@ -172,7 +181,7 @@ fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
                 _ => offline::force_single_voter(&storage, &how).unwrap(),
             }
             if steps >= 4 {
-                Identity::open(dir.path(), true).unwrap().reset_for_recovery(plan.node, false).unwrap();
+                Identity::open(dir.path(), true).unwrap().reset_for_recovery(plan.node, OLD, false).unwrap();
             }
             if steps >= 5 {
                 fs::remove_file(dir.path().join("witness")).unwrap();
