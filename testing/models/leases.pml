@@ -5,6 +5,8 @@
    - An outage does not count toward that TTL, except for MAX_GAP of it. Unless a node restarts, a lease that is live when
      the outage begins can still be renewed for MAX_GAP after it.
    - A renewal that is sent after the lease has ended does not succeed.
+   - With IS_INHERITED, the lease comes from before a restore or a recovery. No renewal succeeds or restarts its timer, but it
+     still gets its TTL.
 
    Bounds: two nodes that can lead, TICKS ticks of time, one outage that is longer than the TTL, RENEWALS renewals, one
    revocation, WRITES other writes, ELECTIONS changes of the leader and RESTARTS restarts. IS_LOGGED selects a long lease
@@ -16,6 +18,9 @@
    small: IS_LOGGED=0 TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=1 RESTARTS=0
    small: IS_LOGGED=1 TICKS=2 RENEWALS=0 WRITES=1 ELECTIONS=1 RESTARTS=1
    small: IS_LOGGED=1 IS_KEY TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=1 RESTARTS=0
+   small: IS_LOGGED=0 IS_INHERITED TICKS=1 RENEWALS=1 WRITES=0 ELECTIONS=1 RESTARTS=0
+   full: IS_LOGGED=1 IS_INHERITED TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=1 RESTARTS=1
+   full-broken: IS_LOGGED=0 IS_INHERITED TICKS=0 RENEWALS=1 WRITES=1 ELECTIONS=0 RESTARTS=0 OVERTAKES_INHERITANCE
    full: IS_LOGGED=0 TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=2 RESTARTS=0
    full: IS_LOGGED=0 TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=1 RESTARTS=1
    full: IS_LOGGED=1 TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=2 RESTARTS=0
@@ -239,9 +244,23 @@ end: do
     od
 }
 
+/* `Lessor::renew` */
+#ifdef IS_INHERITED
+#define IS_RENEWABLE(n) false
+#define MAY_SUCCEED false
+#else
+#define IS_RENEWABLE(n) IS_UNEXPIRED(n)
+#define MAY_SUCCEED true
+#endif
+#ifdef OVERTAKES_INHERITANCE
+#define MAY_OVERTAKE(n) IS_UNEXPIRED(n)
+#else
+#define MAY_OVERTAKE(n) IS_RENEWABLE(n)
+#endif
+
 inline succeed() {
     printf("the renewal succeeds on n%d\n", me);
-    assert(!was_too_late && !(has_expired && pending > 0));
+    assert(MAY_SUCCEED && !was_too_late && !(has_expired && pending > 0));
     promised = MAX(promised, pending)
 }
 
@@ -265,7 +284,7 @@ end_confirmed:
             found = false;
 #endif
             if
-            :: !found -> prepare_lessor(me); if :: IS_UNEXPIRED(me) -> restart_timer(me); succeed() :: else fi
+            :: !found -> prepare_lessor(me); if :: MAY_OVERTAKE(me) -> restart_timer(me); succeed() :: else fi
             :: else
             fi
           }
@@ -273,8 +292,8 @@ end_confirmed:
             HAS_APPLIED_OWN_ENTRY(me) && ME.applied >= read_index;
             record_contact(me); prepare_lessor(me);
             if
-            :: IS_UNEXPIRED(me) && IS_LOGGED -> restart_timer(me); must_propose = true
-            :: IS_UNEXPIRED(me) && !IS_LOGGED -> restart_timer(me); succeed()
+            :: IS_RENEWABLE(me) && IS_LOGGED -> restart_timer(me); must_propose = true
+            :: IS_RENEWABLE(me) && !IS_LOGGED -> restart_timer(me); succeed()
             :: else
             fi
           }

@@ -220,7 +220,7 @@ impl Lease {
     }
 
     pub(crate) fn timer_start(&self, term: Option<u64>) -> TimerStart {
-        TimerStart { ttl_ms: self.ttl_ms, log_time_ms: self.log_time_ms, term }
+        TimerStart { ttl_ms: self.ttl_ms, log_time_ms: self.log_time_ms, index: self.index, term }
     }
 }
 

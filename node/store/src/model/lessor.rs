@@ -12,6 +12,9 @@
 //! As a result, no lease expires early, and frequent elections cannot keep a long lease alive forever. A key with a TTL
 //! has no timer, because there may be millions of such keys. Its deadline is on disk.
 //!
+//! A lease from before a restore or a recovery runs out its TTL, but cannot be renewed. Its holder may have a lock that the
+//! new cluster has lost, and a failed renewal is how every client finds out.
+//!
 //! The timers and the log time follow a clock that is paused while the cluster cannot accept renewals. The lessor
 //! detects such an outage as a gap between two calls of [`Lessor::record_quorum_contact`].
 //!
@@ -70,6 +73,8 @@ struct Timer {
 pub(crate) struct TimerStart {
     pub(crate) ttl_ms: u64,
     pub(crate) log_time_ms: u64,
+    /// The entry's index, or 0 if the lease comes from a backup.
+    pub(crate) index: u64,
     /// The entry's term, if this process has applied the entry.
     pub(crate) term: Option<u64>,
 }
@@ -167,10 +172,12 @@ impl Lessor {
         (!remaining.is_zero()).then_some(LiveLease { ttl: start.ttl(), remaining, is_logged: start.is_logged() })
     }
 
-    /// Restarts the timer of a lease. Returns `None` after the deadline, because the expiry may already be in the log.
-    pub fn renew(&mut self, id: LeaseId, now: Instant) -> Option<LiveLease> {
+    /// Restarts the timer of a lease. Returns `None` after the deadline, because the expiry may already be in the log,
+    /// and if the lease is older than the log index [`renewable_from`](super::records::LEASES_RENEWABLE_FROM).
+    pub fn renew(&mut self, id: LeaseId, renewable_from: u64, now: Instant) -> Option<LiveLease> {
         let lease = self.find_live_lease(id, now)?;
-        self.set_timer(id, self.timers.get(&id).map(|timer| timer.start), now);
+        let start = self.timers.get(&id).map(|timer| timer.start).filter(|start| start.index >= renewable_from)?;
+        self.set_timer(id, Some(start), now);
         Some(LiveLease { remaining: lease.ttl, ..lease })
     }
 
@@ -204,6 +211,7 @@ mod tests {
         let mut lessor = Lessor::default();
         let mut now = start;
         let mut log_time_ms = 0;
+        let mut index = 0;
         let mut given = String::new();
         let seconds = |text: &str| Duration::from_secs(text.parse().unwrap());
         for line in written.lines().filter(|line| line.starts_with(['>', '#'])) {
@@ -219,9 +227,10 @@ mod tests {
                 [">", "outage", "until", time] => now = start + seconds(time),
                 [">", "stamp", time] => log_time_ms = seconds(time).as_millis() as u64,
                 [">", "grant", id, ttl] => {
-                    let start = TimerStart { ttl_ms: seconds(ttl).as_millis() as u64, log_time_ms, term: None };
+                    let start = TimerStart { ttl_ms: seconds(ttl).as_millis() as u64, log_time_ms, index, term: None };
                     lessor.set_timer(id.parse().unwrap(), Some(start), now);
                 }
+                [">", "recover"] => index += 1,
                 [">", "contact"] => lessor.record_quorum_contact(now),
                 [">", "contact", "after", ms] => {
                     now += Duration::from_millis(ms.parse().unwrap());
@@ -229,7 +238,7 @@ mod tests {
                 }
                 [">", "end", id] => lessor.set_timer(id.parse().unwrap(), None, now),
                 [">", "lead", term] => lessor.handle_became_leader(term.parse().unwrap(), log_time_ms, now),
-                [">", "renew", id] => match lessor.renew(id.parse().unwrap(), now) {
+                [">", "renew", id] => match lessor.renew(id.parse().unwrap(), index, now) {
                     Some(lease) => given += &format!("for {:?}, in the log: {}\n", lease.remaining, lease.is_logged),
                     None => given += "refused\n",
                 },

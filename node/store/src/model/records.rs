@@ -48,6 +48,10 @@ pub const RESTORED_FROM: ClusterRecord<RestoreId> =
     ClusterRecord::json("restored_from", "the admission of restored nodes");
 /// The restore or the recovery that has created the cluster.
 pub const RESTORATION: ClusterRecord<Restoration> = ClusterRecord::json("restoration", "reports of the last restore");
+/// The log index at which a restore or a recovery has created the cluster. The leases from before it cannot be renewed. A
+/// cluster that was restored from a snapshot of etcd lacks this record.
+pub const LEASES_RENEWABLE_FROM: ClusterRecord<u64> =
+    ClusterRecord::json("leases_renewable_from", "the end of the leases from before a restore or a recovery");
 /// The name of each node that was removed, by its id. No value is malformed.
 pub const REMOVED: ClusterRecord<String> = ClusterRecord {
     name: Cow::Borrowed("removed/"),
@@ -166,6 +170,7 @@ pub fn find_malformed(configuration: &Configuration) -> Vec<MalformedRecord> {
         ASSEMBLING.check(configuration),
         RESTORED_FROM.check(configuration),
         RESTORATION.check(configuration),
+        LEASES_RENEWABLE_FROM.check(configuration),
         REPLACED.check(configuration),
     ];
     numbers.iter().map(|record| record.check(configuration)).chain(others).filter_map(Result::err).collect()
@@ -200,6 +205,7 @@ mod tests {
         check(&ARCHIVE_SNAPSHOT_AFTER, "archive_snapshot_after", "17");
         check(&RETENTION_PAUSED, "retention_paused", "17");
         check(&CREATED, "created", "17");
+        check(&LEASES_RENEWABLE_FROM, "leases_renewable_from", "17");
         check(&ASSEMBLING, "assembling", "true");
         check(&REPLACED.of(2), "replaced/2", "17 5 9 stated");
         check(&REMOVED.of(1), "removed/1", "n1");

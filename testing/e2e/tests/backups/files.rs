@@ -175,6 +175,7 @@ async fn a_snapshot_of_etcd_is_restored_with_its_users() {
     assert!(
         etcdctl(&url, &["--user", "root:secret", "lease", "timetolive", "8", "--keys"]).await.out.contains("[lock/8]")
     );
+    etcdctl(&url, &["--user", "root:secret", "lease", "keep-alive", "--once", "8"]).await.exits(0);
 
     // A file that etcdctl saves from Muster can be restored too.
     etcdctl(&url, &["--user", "root:secret", "snapshot", "save", &file]).await.exits(0);

@@ -14,6 +14,7 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::directory::{copy, edit};
 use muster_e2e::keys::{new_key, write_secret_file};
 use muster_e2e::{Cluster, Load, Node, Plan, eventually};
+use serde_json::{Value, json};
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -387,4 +388,59 @@ async fn a_recovered_copy_waits_while_the_old_cluster_has_a_leader() {
     cluster.nodes[spare].start().await;
     eventually("a write", SOON, async || (put(&cluster, spare, "k", "1s").await.0 / 100 == 2).then_some(())).await;
     wait_until_superseded(&cluster, 0, cluster_id(&cluster, spare).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn a_recovery_and_a_restore_end_the_renewals_of_old_leases() {
+    let grant = async |cluster: &Cluster, ttl: &str| {
+        let granted = cluster.http.post(cluster.nodes[0].url("/leases"), &json!({"ttl": ttl})).ok().await;
+        granted.json::<Value>()["id"].as_str().unwrap().to_owned()
+    };
+    let renew = async |cluster: &Cluster, lease: &str| {
+        let url = cluster.nodes[0].url(&format!("/leases/{lease}/renew"));
+        cluster.http.call(reqwest::Method::POST, &url).send().await.unwrap().status
+    };
+    let mut recovered = Cluster::start(2).await;
+    let old = cluster_id(&recovered, 0).await.to_string();
+    let mut leases = Vec::new();
+    for (key, ttl) in [("long", "1h"), ("short", "4m"), ("brief", "8s")] {
+        let lease = grant(&recovered, ttl).await;
+        recovered.http.put(recovered.nodes[0].url(&format!("/kv/{key}")), "").query("lease", &lease).ok().await;
+        leases.push(lease);
+    }
+    recovered.http.put(recovered.nodes[0].url("/kv/with-ttl?ttl=10m"), "").ok().await;
+    let of_key = recovered.client().get("with-ttl").await.unwrap().unwrap().lease.unwrap().to_string();
+    let file = recovered.directory("backup").display().to_string();
+    run("muster", &["-e", &recovered.endpoint(0), "backup", &file], b"").await.exits(0);
+    recovered.nodes.iter_mut().for_each(Node::kill);
+
+    recover(recovered.nodes[0].dir(), &["--replace", "--confirm", &old]).await.exits(0);
+    let mut restored = Plan::new(1).without_registry().lay();
+    let dir = restored.nodes[0].dir().display().to_string();
+    run("muster", &["restore", &file, "--replace", "--data-dir", &dir], b"").await.exits(0);
+    let check = async |cluster: &mut Cluster| {
+        cluster.nodes[0].start().await;
+        cluster.usable().await;
+        let new = [grant(cluster, "4m").await, grant(cluster, "1h").await];
+        for _restart in 0..2 {
+            for lease in &leases {
+                assert_eq!(renew(cluster, lease).await, 404);
+            }
+            for lease in new.iter().chain([&of_key]) {
+                assert_eq!(renew(cluster, lease).await, 200);
+            }
+            eventually("the end of a lease, despite its renewals", LATER, async || {
+                renew(cluster, &leases[2]).await;
+                cluster.everything(0, "brief").await.is_empty().then_some(())
+            })
+            .await;
+            let keys = cluster.everything(0, "").await;
+            assert!(["long", "short", "with-ttl"].iter().all(|key| keys.contains_key(*key)), "{keys:?}");
+            cluster.nodes[0].kill();
+            cluster.nodes[0].start().await;
+            cluster.usable().await;
+        }
+    };
+    tokio::join!(check(&mut recovered), check(&mut restored));
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 use muster_common::fair::ClientId;
 use muster_store::disk::reads::DiskReads;
 use muster_store::model::lessor::{CONTACT_INTERVAL, Lessor, LiveLease};
-use muster_store::model::{ClusterOperation, LeaseId, Outcome, Position};
+use muster_store::model::{ClusterOperation, LeaseId, Outcome, Position, records};
 use muster_store::state::{ApplyProgress, State};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -108,11 +108,11 @@ impl Leases {
         // forbidden revocations could block the renewals.
         if let Some(end) = self.log.last_entry_ending_lease(id) {
             // If the revocation is denied, the lease must not have expired during the wait.
-            self.use_lessor(|lessor, now, _| lessor.renew(id, now))?;
+            self.use_lessor(|lessor, now, _| self.restart_timer(lessor, id, now))?;
             self.wait_until_applied(end).await?;
         }
         let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-        let mut lease = self.use_lessor(|lessor, now, _| lessor.renew(id, now))?;
+        let mut lease = self.use_lessor(|lessor, now, _| self.restart_timer(lessor, id, now))?;
         if lease.is_none() && self.count_key_ttls() > 0 {
             // This node may not have applied the key, or an entry of its own term, when the call arrived.
             if key_renewal.is_none() {
@@ -215,7 +215,14 @@ impl Leases {
         if lessor.find_live_lease(id, now)?.is_logged {
             return None;
         }
-        lessor.renew(id, now).map(|lease| lease.ttl)
+        self.restart_timer(&mut lessor, id, now).map(|lease| lease.ttl)
+    }
+
+    /// Renews a granted lease in `lessor`, unless it has expired or comes from the cluster before a restore or a recovery.
+    /// Only the leader decides this, so a leader of release 6.0, which renews such leases, makes no replica diverge.
+    fn restart_timer(&self, lessor: &mut Lessor, id: LeaseId, now: Instant) -> Option<LiveLease> {
+        let renewable_from = records::LEASES_RENEWABLE_FROM.get_valid(&self.view.configuration());
+        lessor.renew(id, renewable_from.unwrap_or(0), now)
     }
 
     async fn wait_until_applied(&self, index: u64) -> Result<(), LeaderRefusal> {

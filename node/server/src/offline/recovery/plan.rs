@@ -84,7 +84,11 @@ impl Plan {
         let time_ms = self.began.saturating_mul(1_000);
         let restoration =
             Restoration { is_recovery: true, time_ms, kv_time_ms: last_write_ms, ring_time_ms: last_write_ms };
-        let mut settings = vec![records::ASSEMBLING.set(false), records::RESTORATION.set(restoration)];
+        let mut settings = vec![
+            records::ASSEMBLING.set(false),
+            records::RESTORATION.set(restoration),
+            records::LEASES_RENEWABLE_FROM.set(self.index),
+        ];
         if !self.is_isolated {
             settings.push(records::REPLACED.of(self.from).set(replacement));
         }

@@ -112,6 +112,7 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor, is_isolate
         "New revisions are {SKIPPED_REVISIONS} higher, so that the revision of a lost write is never reused. A write \
          that is conditional on such a revision fails."
     ));
+    point("Leases run out their TTL, but cannot be renewed, so that the holders of lost locks find out.");
     point(TAKEOVER_NOTE);
     point("Copy this data directory first: the copy is the only way back.");
     text

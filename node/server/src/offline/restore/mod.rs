@@ -435,6 +435,7 @@ fn load_source(
     // Clients may have seen an archive's later revisions, and its other clusters.
     let mut revision = first_revision_after_restore(head, now.as_secs());
     let mut origins = Vec::from_iter(head.cluster);
+    let is_from_etcd = matches!(source, Source::Etcd(..));
     let mut succession = None;
     let mut is_unauthenticated = false;
     if let Source::Archive(archive) = &source {
@@ -465,6 +466,10 @@ fn load_source(
         ring_time_ms: ring_time.filter(|_| !how.without_ring).map(|time| time.saturating_mul(1_000)),
     };
     notes.push(records::RESTORATION.set(restoration));
+    // A migration from etcd loses no write, and its clients keep their sessions.
+    if !is_from_etcd {
+        notes.push(records::LEASES_RENEWABLE_FROM.set(at.index));
+    }
     if !how.purpose.isolated {
         notes.push(records::ASSEMBLING.set(true));
     }
