@@ -223,7 +223,7 @@ fn a_recovered_node_waits_until_the_old_cluster_has_lost_its_quorum() {
     set_links_cut(&mut machines, 2, true);
     machines.start(2);
     run_for(&mut machines, 2_000);
-    machines.stop(2, true);
+    machines.stop(2, false);
     set_links_cut(&mut machines, 2, false);
     machines.start(2);
     assert_nothing_is_replaced_after(&mut machines, 20_000);
@@ -238,6 +238,8 @@ fn a_recovered_node_waits_until_the_old_cluster_has_lost_its_quorum() {
     set_links_cut(&mut machines, 2, false);
 
     machines.stop(1, false);
+    run_for(&mut machines, 10_000);
+    until(&mut machines, "the takeover", |machines| machines.inspect(2, |it| it.view.leader())?);
     until(&mut machines, "the fence of the survivor", |machines| fenced(machines, 0));
     assert!(ask(&machines, 2, put("new")).wait(&mut machines).is_acked());
 }
