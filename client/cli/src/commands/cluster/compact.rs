@@ -43,7 +43,7 @@ impl Compact {
         // A script has nobody to ask, and has said --all.
         if self.all && !self.yes && io::stdin().is_terminal() {
             let question = "Drop the history of all keys? Only kept versions can then be read or reverted.";
-            confirm::ask(question, "the history was not changed")?;
+            confirm::ask(client, question, "the history was not changed").await?;
         }
         let oldest_revision = client.admin().compact(revision).await?;
         let kept_prefixes = match fetch_rules(client).await {

@@ -212,7 +212,7 @@ impl WaitReason {
             Self::Disputed(Dispute { recorded, others }) => {
                 let others = others.iter().map(|(address, cluster)| match cluster {
                     Some(id) => format!("the unrelated cluster {id} at {address}"),
-                    None => format!("a cluster at {address} whose name is not {:?}", flags.cluster),
+                    None => format!("a cluster at {address} whose name is not {:?}", flags.cluster.0),
                 });
                 Conflict.because(format!(
                     "this node joins no cluster, because --registry-address {} leads to cluster {recorded}, but --join \
