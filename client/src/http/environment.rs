@@ -63,7 +63,6 @@ impl Builder {
 
     /// Sets the addresses, the cluster's name, the timeout and discovery. The command line has resolved them itself.
     #[doc(hidden)]
-    #[expect(clippy::missing_errors_doc, reason = "it is not in the documentation")]
     pub fn with_settings(mut self, settings: &ClientSettings) -> Result<Self, Error> {
         if settings.get("endpoint").is_some() || settings.get("registry-address").is_some() {
             let list = |key| settings.list(key).into_iter().map(str::to_owned).collect();
