@@ -14,6 +14,7 @@ use log::error;
 use muster_common::logging;
 use muster_server::flags::{Flags, NodeCommand};
 use muster_server::offline::check::{CheckError, check_data_dir};
+use muster_store::memory;
 
 /// Use mimalloc, because the C library's allocator retains the memory freed after short bursts and causes lock
 /// contention between worker threads.
@@ -27,8 +28,11 @@ fn main() -> ExitCode {
     if let Some(status) = muster_common::manual::write_manual_if_requested(documented) {
         return status;
     }
-    return_freed_memory_under_a_limit();
     let flags = muster_server::flags::parse();
+    if let Some(limit) = flags.memory_limit {
+        memory::set_limit(limit.0);
+    }
+    return_freed_memory_under_a_limit();
     // Raise the open-file limit now, because the storage opens many files at startup and macOS allows only 256 by
     // default.
     muster_listener::raise_file_limit();
@@ -91,10 +95,10 @@ fn to_exit_code(result: Result<(), impl Display>) -> ExitCode {
     }
 }
 
-/// Makes mimalloc return freed pages at once if there is a memory limit. By default it holds on to them, which doubles
-/// the heap under load. Its own environment variable takes precedence.
+/// Makes mimalloc return freed pages at once if the memory limit is at most 1 GiB. By default it holds on to them, which
+/// doubles the heap under load. Its own environment variable takes precedence.
 fn return_freed_memory_under_a_limit() {
-    if muster_store::memory::cgroup_limit().is_some() && env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
+    if memory::limit() <= memory::REFERENCE_MEMORY_BYTES && env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
         mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 0);
     }
 }

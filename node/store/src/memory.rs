@@ -1,4 +1,5 @@
-//! Fits caches and budgets to the memory limit of the container.
+//! Fits caches and budgets to one [memory limit](limit): `--memory-limit`, or else the smallest of the machine's memory
+//! and the limits of all cgroups.
 //!
 //! The default sizes assume 1 GiB and shrink proportionally under a lower limit. For example, a limit of 128 MiB
 //! shrinks a 64 MiB cache to 8 MiB. The limits on connections and watches also [grow](scale_to_all_memory) with more
@@ -7,14 +8,18 @@
 //! What clients can claim adds up to more than a node has, so those budgets share the ceiling [`CLIENTS`].
 
 use std::path::Path;
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 
 /// The amount of memory that the default sizes assume.
-const REFERENCE_MEMORY_BYTES: u64 = 1 << 30;
+pub const REFERENCE_MEMORY_BYTES: u64 = 1 << 30;
 /// The least memory that a node needs. Smaller budgets would not hold the largest requests.
 pub const MIN_MEMORY_BYTES: u64 = 128 << 20;
 /// The memory that a node needs apart from its clients.
 const BASE_MEMORY_BYTES: u64 = 64 << 20;
+/// Version 1 of cgroups reports a number above this one if there is no limit.
+const NO_LIMIT: u64 = 1 << 62;
+
+static LIMIT: OnceLock<u64> = OnceLock::new();
 
 macro_rules! budgets {
     ($($(#[$doc:meta])+ $name:ident = $count:literal x $mib:literal MiB;)+) => {
@@ -78,51 +83,59 @@ impl Budget {
     }
 }
 
-/// Returns the memory limit of this process's cgroup in bytes, or `None` unless the limit is below 1 GiB.
-pub fn cgroup_limit() -> Option<u64> {
-    any_cgroup_limit().filter(|limit| *limit < REFERENCE_MEMORY_BYTES)
+/// Replaces the detected limit with `bytes`.
+///
+/// # Panics
+/// If anything has already asked for the limit, because two budgets would then assume different limits.
+pub fn set_limit(bytes: u64) {
+    assert!(LIMIT.set(bytes).is_ok(), "the memory limit was used before it was set");
 }
 
-/// Returns the memory limit of this process's cgroup in bytes, however high it is.
-pub fn any_cgroup_limit() -> Option<u64> {
-    static LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| {
-        let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-        lowest_cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))
-    });
-    if cfg!(any(test, simulated)) { None } else { *LIMIT }
+/// Returns the memory that this process may use, in bytes. It never changes, because budgets are sized once.
+pub fn limit() -> u64 {
+    *LIMIT.get_or_init(|| detect_limit().unwrap_or(REFERENCE_MEMORY_BYTES))
 }
 
-/// Scales an amount for 1 GiB in proportion to the memory limit, or to the machine's memory if that is less. The
-/// first `BASE_MEMORY_BYTES` do not count, so 128 MiB get a fifteenth.
+/// Returns the memory that the system allows this process, in bytes, or `None` if it does not tell, as on macOS.
+pub fn detect_limit() -> Option<u64> {
+    if cfg!(any(test, simulated)) { None } else { find_lowest_limit(|path| std::fs::read_to_string(path).ok()) }
+}
+
+/// Scales an amount for 1 GiB up or down in proportion to the memory limit. The first `BASE_MEMORY_BYTES` do not count,
+/// so 128 MiB get a fifteenth.
 pub fn scale_to_all_memory(per_gib: usize) -> usize {
-    let machine = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
-        let kib = text.strip_prefix("MemTotal:")?.split_whitespace().next()?;
-        Some(kib.parse::<u64>().ok()? << 10)
-    });
-    let memory = machine.unwrap_or(REFERENCE_MEMORY_BYTES).min(any_cgroup_limit().unwrap_or(u64::MAX));
-    let available = u128::from(memory.max(MIN_MEMORY_BYTES) - BASE_MEMORY_BYTES);
+    let available = u128::from(limit().max(MIN_MEMORY_BYTES) - BASE_MEMORY_BYTES);
     (per_gib as u128 * available / u128::from(REFERENCE_MEMORY_BYTES - BASE_MEMORY_BYTES)) as usize
 }
 
-/// Scales the size `usual`, which assumes 1 GiB of memory, down in proportion to the memory limit, if there is one.
+/// Scales the size `usual`, which assumes 1 GiB of memory, down in proportion to a lower memory limit.
 pub fn scale_to_memory_limit(usual: usize) -> usize {
-    cgroup_limit().map_or(usual, |limit| (usual as u64 * limit.max(MIN_MEMORY_BYTES) / REFERENCE_MEMORY_BYTES) as usize)
+    (usual as u64 * limit().clamp(MIN_MEMORY_BYTES, REFERENCE_MEMORY_BYTES) / REFERENCE_MEMORY_BYTES) as usize
 }
 
-/// Returns the lowest memory limit of a cgroup and its ancestors. `groups` is the content of `/proc/self/cgroup`.
-/// Missing files are skipped, because a container may see only the root cgroup.
-fn lowest_cgroup_limit(groups: &str, root: &Path) -> Option<u64> {
-    let mut files = Vec::new();
-    for line in groups.lines() {
+/// Returns the smallest of the machine's memory and the limits of this process's cgroup and its ancestors. `read` returns
+/// the content of a file. Missing files are skipped, because a container may see only its own cgroup, as the root.
+fn find_lowest_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    // Returns the number after `label` at the start of a line. "max" is no number, and so no limit.
+    let read_number = |path: &Path, label: &str| -> Option<u64> {
+        read(path)?.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().next()?.parse().ok()
+    };
+    let mut limits = Vec::new();
+    limits.extend(read_number(Path::new("/proc/meminfo"), "MemTotal:").map(|kib| kib.saturating_mul(1 << 10)));
+    for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
         let [_, controllers, group] = line.splitn(3, ':').collect::<Vec<_>>()[..] else { continue };
-        // Version 2 of cgroups has one tree, and version 1 has a tree for each controller.
-        let names: &[&str] =
-            if controllers.is_empty() { &["memory.max", "memory.high"] } else { &["memory.limit_in_bytes"] };
+        // Version 2 of cgroups has one tree, and version 1 has a tree for each controller. Only version 1 shows the
+        // limit of a parent that is hidden from a container, such as a task of ECS.
+        let files = match controllers {
+            "" => [("memory.max", ""), ("memory.high", "")],
+            _ => [("memory.limit_in_bytes", ""), ("memory.stat", "hierarchical_memory_limit ")],
+        };
         for ancestor in Path::new(group.trim_start_matches('/')).ancestors() {
-            files.extend(names.iter().map(|name| root.join(controllers).join(ancestor).join(name)));
+            let dir = Path::new("/sys/fs/cgroup").join(controllers).join(ancestor);
+            limits.extend(files.iter().filter_map(|(name, label)| read_number(&dir.join(name), label)));
         }
     }
-    files.iter().filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok()).min()
+    limits.into_iter().filter(|limit| *limit < NO_LIMIT).min()
 }
 
 #[cfg(test)]
@@ -136,17 +149,40 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_of_all_ancestors_counts() {
-        let root = tempfile::tempdir().unwrap();
-        for (file, text) in
-            [("pod/memory.max", "300\n"), ("pod/app/memory.max", "max\n"), ("memory/memory.limit_in_bytes", "200\n")]
-        {
-            let path = root.path().join(file);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, text).unwrap();
+    fn the_lowest_limit_of_the_machine_and_all_cgroups_counts() {
+        const UNLIMITED: &str = "9223372036854771712\n";
+        const MACHINE: &str = "MemTotal:           8 kB\nMemFree:            1 kB\n";
+        const V1: &str = "3:cpu:/\n2:memory:/ecs/7f\n0::/\n";
+        const V2: &str = "0::/pod/app\n";
+        let stat = "cache 1\nhierarchical_memory_limit 100\nhierarchical_memsw_limit 50\n";
+        // The content of /proc/meminfo, of /proc/self/cgroup, and of the files below /sys/fs/cgroup.
+        for (case, meminfo, groups, files, expected) in [
+            ("nothing is known", "", "", &[][..], None),
+            ("only the machine", MACHINE, "0::/\n", &[], Some(8_192)),
+            ("a limit above the machine's memory", MACHINE, V2, &[("pod/app/memory.max", "9000\n")], Some(8_192)),
+            ("2: the own group", MACHINE, V2, &[("pod/app/memory.max", "300\n")], Some(300)),
+            ("2: a parent", MACHINE, V2, &[("pod/memory.max", "300\n"), ("pod/app/memory.max", "max\n")], Some(300)),
+            ("2: a sibling", MACHINE, V2, &[("pod/other/memory.max", "300\n")], Some(8_192)),
+            ("2: throttling", MACHINE, V2, &[("pod/memory.max", "300\n"), ("pod/memory.high", "200\n")], Some(200)),
+            ("2: a container", MACHINE, "0::/\n", &[("memory.max", "300\n")], Some(300)),
+            ("1: a parent", MACHINE, V1, &[("memory/ecs/memory.limit_in_bytes", "200\n")], Some(200)),
+            ("1: a container", MACHINE, V1, &[("memory/memory.limit_in_bytes", "200\n")], Some(200)),
+            (
+                "1: a hidden parent",
+                MACHINE,
+                V1,
+                &[("memory/memory.limit_in_bytes", UNLIMITED), ("memory/memory.stat", stat)],
+                Some(100),
+            ),
+            ("1: no limit", "", V1, &[("memory/memory.limit_in_bytes", UNLIMITED)], None),
+            ("nonsense", "MemTotal: many", "nonsense\n0::/", &[("memory.max", ""), ("memory.high", "-1")], None),
+        ] {
+            let read = |path: &Path| match path.to_str().unwrap() {
+                "/proc/meminfo" => Some(meminfo.to_owned()),
+                "/proc/self/cgroup" => Some(groups.to_owned()),
+                _ => files.iter().find(|it| Path::new("/sys/fs/cgroup").join(it.0) == path).map(|it| it.1.to_owned()),
+            };
+            assert_eq!(find_lowest_limit(read), expected, "{case}");
         }
-        assert_eq!(lowest_cgroup_limit("0::/pod/app\n", root.path()), Some(300));
-        assert_eq!(lowest_cgroup_limit("3:cpu:/\n2:memory:/docker/7f\n", root.path()), Some(200));
-        assert_eq!(lowest_cgroup_limit("0::/\nnonsense", root.path()), None);
     }
 }

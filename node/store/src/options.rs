@@ -33,7 +33,7 @@ impl Default for StorageOptions {
     fn default() -> Self {
         Self {
             // The default of `--cache-size`. The memory is allocated gradually as the cache fills.
-            cache_bytes: 64 << 20,
+            cache_bytes: memory::CACHE.bytes() as u64,
             // Under full load a segment lasts about two seconds, so the few milliseconds per switch are negligible.
             segment_bytes: 16 << 20,
             reserve_bytes: DISK_RESERVE_BYTES,

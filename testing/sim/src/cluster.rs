@@ -209,7 +209,7 @@ impl Cluster {
         let process = Arc::downgrade(&self.nodes[node].process);
         let port = Port { node, requests: self.requests.clone(), recorder: self.recorder.clone(), process };
         let options = StorageOptions {
-            cache_bytes: flags.cache_size.0,
+            cache_bytes: flags.cache_size().0,
             segment_bytes: SEGMENT,
             reserve_bytes: 0,
             ..StorageOptions::default()

@@ -285,15 +285,21 @@ pub struct Flags {
     #[arg(help_heading = "Limits and tuning")]
     pub max_txn_ops: Option<u16>,
 
+    /// Memory that this node may use, which sizes its caches and budgets.
+    ///
+    /// At least 128MiB. By default, the smallest of the machine's memory and the limits of all cgroups. Set it if the
+    /// node shares its machine, or cannot see its limit.
+    #[arg(long, env = "MUSTER_MEMORY_LIMIT", value_name = "SIZE", value_parser = value::parse_memory_limit)]
+    #[arg(help_heading = "Limits and tuning")]
+    pub memory_limit: Option<Size>,
+
     /// Size of each keyspace's read cache.
     ///
-    /// At least 1MiB. 64MiB by default, which holds the hot data of a small cluster. In a container with less than 1GiB
-    /// of memory, the default is a sixteenth of the memory limit.
-    #[arg(long, env = "MUSTER_CACHE_SIZE", value_name = "SIZE",
-          default_value_t = Size(memory::CACHE.bytes() as u64),
-          value_parser = value::parse_size_at_least_1_mib)]
+    /// At least 1MiB. 64MiB by default, which holds the hot data of a small cluster. With less than 1GiB of memory, the
+    /// default is a sixteenth of the memory limit.
+    #[arg(long, env = "MUSTER_CACHE_SIZE", value_name = "SIZE", value_parser = value::parse_size_at_least_1_mib)]
     #[arg(help_heading = "Limits and tuning")]
-    pub cache_size: Size,
+    pub(crate) cache_size: Option<Size>,
 
     /// Interval between the leader's heartbeats.
     ///
@@ -421,6 +427,11 @@ impl Flags {
         self.bootstrap_expect.map_or(1, NonZeroU32::get)
     }
 
+    /// Returns `--cache-size`, or the default under this process's memory limit.
+    pub fn cache_size(&self) -> Size {
+        self.cache_size.unwrap_or_else(|| Size(memory::CACHE.bytes() as u64))
+    }
+
     /// Returns an error message if some flags contradict each other.
     fn find_conflicting_flags(&self) -> Option<String> {
         let Self { heartbeat, election_timeout, max_value_size, snapshot_every, .. } = self;
@@ -482,7 +493,7 @@ mod tests {
         assert_eq!((flags.voters.get(), flags.bootstrap_expect, flags.priority), (5, None, 0));
         assert_eq!(flags.replace_after.to_string(), "5m");
         assert_eq!(Timeouts { heartbeat: flags.heartbeat.0, election: flags.election_timeout.0 }, Timeouts::DEFAULT);
-        assert_eq!((flags.max_value_size, flags.max_txn_ops, flags.cache_size.0), (None, None, 64 << 20));
+        assert_eq!((flags.max_value_size, flags.max_txn_ops, flags.cache_size().0), (None, None, 64 << 20));
         assert!(!flags.name.is_empty() && flags.registry_address.is_empty() && flags.join.is_empty());
     }
 
@@ -502,6 +513,7 @@ mod tests {
             (&["--max-value-size", "0"], "16MiB"),
             (&["--max-value-size", "1MB"], "invalid size"),
             (&["--cache-size", "1KiB"], "at least 1MiB"),
+            (&["--memory-limit", "127MiB"], "at least 128MiB"),
             (&["-r", "a:1"], "http://host:port"),
             (&["--name", ""], "1 to 64 bytes"),
             (&["--name", &"n".repeat(65)], "1 to 64 bytes"),
@@ -552,7 +564,7 @@ mod tests {
             Ok(match kind {
                 "switch" => flags.hold_version.to_string(),
                 "duration" => flags.slow_request.0.as_millis().to_string(),
-                "size" => flags.cache_size.0.to_string(),
+                "size" => flags.cache_size().0.to_string(),
                 "path" => flags.data_dir.display().to_string(),
                 "archive" => flags.archive.location.unwrap().to_string(),
                 "name" => flags.zone.unwrap(),

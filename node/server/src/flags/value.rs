@@ -83,6 +83,12 @@ pub(super) fn parse_size_at_least_1_mib(text: &str) -> Result<Size, String> {
     if size.0 < 1 << 20 { Err("must be at least 1MiB".to_owned()) } else { Ok(size) }
 }
 
+pub(super) fn parse_memory_limit(text: &str) -> Result<Size, String> {
+    let size: Size = text.parse().map_err(|error| format!("{error}"))?;
+    let least = Size(muster_store::memory::MIN_MEMORY_BYTES);
+    if size < least { Err(format!("a node needs at least {least}")) } else { Ok(size) }
+}
+
 /// Returns this machine's host name, sanitized so that it is a valid node name.
 pub(super) fn default_node_name() -> String {
     let system = rustix::system::uname();

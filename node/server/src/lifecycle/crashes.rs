@@ -24,8 +24,6 @@ const RUNNING: &str = "running";
 const STOPPED: &str = "stopped";
 /// How long an exiting process waits for the record. It only expires if the disk hangs.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Version 1 of cgroups reports a number above this one if there is no limit.
-const NO_MEMORY_LIMIT: u64 = 1 << 62;
 
 /// The run of this process, which outlasts the restarts of the node within it.
 static RUN: OnceLock<Run> = OnceLock::new();
@@ -83,7 +81,7 @@ pub(super) fn record_exit(is_requested: bool) {
 
 fn report_crash_loop(count: usize, remaining: Duration) {
     let mut advice = "Read the end of its log before each start.".to_owned();
-    if let Some(limit) = memory::any_cgroup_limit().filter(|limit| *limit < NO_MEMORY_LIMIT) {
+    if let Some(limit) = memory::detect_limit() {
         advice += &format!(" If the log names no cause, the memory limit of {} MiB may be too low.", limit >> 20);
     }
     advice += " This warning ends 15 minutes after the last crash.";

@@ -79,7 +79,7 @@ pub fn run_node<P: ClientPort>(mut flags: Flags, open_port: OpenPort<P>) -> Resu
     let tls = flags.tls.load_tls(&[flags.client_host_names(), flags.allowed_hosts.clone()].concat())?;
     let peer_keys = tls.as_ref().and_then(Tls::secret).cloned().map(PeerKeys);
     let port = open_port(&flags, tls, background.handle().clone(), has_node)?;
-    let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
+    let options = StorageOptions { cache_bytes: flags.cache_size().0, ..StorageOptions::default() };
     let mut supervisor = Supervisor::new(flags, options, peer_keys, port, stop_requests);
     let mut event = LifecycleEvent::Started;
     loop {
@@ -143,12 +143,22 @@ async fn forward_stop_signals(
 }
 
 fn log_memory_limit(flags: &Flags) {
-    let Some(limit) = memory::cgroup_limit() else { return };
+    let (limit, cache_size) = (memory::limit(), flags.cache_size());
     let known = format!("the memory is limited to {} MiB", limit >> 20);
     let message = if limit < memory::MIN_MEMORY_BYTES {
         format!("{known}, but a node needs {} MiB: the system may kill it under load", memory::MIN_MEMORY_BYTES >> 20)
-    } else if flags.cache_size.0 > limit / 4 {
-        format!("{known}: with --cache-size {}, the system may kill this node under load", flags.cache_size)
+    } else if let Some(allowed) = memory::detect_limit().filter(|allowed| *allowed < limit) {
+        format!(
+            "--memory-limit exceeds the {} MiB that the system allows: it may kill this node under load",
+            allowed >> 20
+        )
+    } else if limit >= memory::REFERENCE_MEMORY_BYTES {
+        if flags.memory_limit.is_some() {
+            info!(bytes = limit; "{known}");
+        }
+        return;
+    } else if cache_size.0 > limit / 4 {
+        format!("{known}: with --cache-size {cache_size}, the system may kill this node under load")
     } else {
         return info!(bytes = limit; "{known}, so caches and buffers are scaled down");
     };

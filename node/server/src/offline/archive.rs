@@ -255,7 +255,7 @@ async fn print_log(catalog: &Catalog, filter: &LogFlags, as_json: bool, flags: &
     }
     let keys = Keys::Prefix(filter.prefix.clone().unwrap_or_default().0.into());
     let dir = create_temp_dir()?;
-    let options = ReplayOptions { dir: dir.path().into(), cache_bytes: flags.cache_size.0, shows_progress: true };
+    let options = ReplayOptions { dir: dir.path().into(), cache_bytes: flags.cache_size().0, shows_progress: true };
     let mut printer = ChangePrinter {
         keys,
         since,

@@ -102,7 +102,7 @@ impl ArchivePlan {
         // A running node has only its log on standard error.
         let shows_progress = flags.command.is_some();
         let options =
-            ReplayOptions { dir: flags.data_dir.join(REPLAY), cache_bytes: flags.cache_size.0, shows_progress };
+            ReplayOptions { dir: flags.data_dir.join(REPLAY), cache_bytes: flags.cache_size().0, shows_progress };
         remove_path_if_exists(&options.dir)?;
         fs::create_dir(&options.dir)?;
         let mut snapshots = self.branch.snapshots_before(self.target);

@@ -428,7 +428,7 @@ fn load_source(
     let now = world::wall_clock();
     // The data bypasses the log, so two segments of the usual size would take longer to zero than a small restore takes.
     let options =
-        StorageOptions { cache_bytes: flags.cache_size.0, segment_bytes: 2 << 20, ..StorageOptions::default() };
+        StorageOptions { cache_bytes: flags.cache_size().0, segment_bytes: 2 << 20, ..StorageOptions::default() };
     remove_path_if_exists(&dir.join(LOADING))?;
     let storage = Storage::open(&dir.join(LOADING), &options)?;
 

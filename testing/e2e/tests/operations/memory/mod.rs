@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 mod catching_up;
+mod limit;
 mod loads;
 
 use std::fs;
