@@ -1,7 +1,7 @@
 //! `muster-node`: runs a node until it is asked to stop, or runs an offline command on a data directory or an archive.
 //!
-//! The exit status is 0 after a graceful shutdown, 2 for a usage error, and 1 for any other error. Errors are reported
-//! in one line that says what to do.
+//! The exit status is 0 after a graceful shutdown, 2 for a usage error, 3 after a shutdown that has left writes out of the
+//! archive, and 1 for any other error. Errors are reported in one line that says what to do.
 
 use std::env;
 use std::fmt::Display;
@@ -13,8 +13,12 @@ use clap::CommandFactory;
 use log::error;
 use muster_common::logging;
 use muster_server::flags::{Flags, NodeCommand};
+use muster_server::lifecycle::StartError;
 use muster_server::offline::check::{CheckError, check_data_dir};
 use muster_store::memory;
+
+/// The exit status for [`StartError::Unarchived`]. The systemd unit names it too.
+const UNARCHIVED_STATUS: u8 = 3;
 
 /// Use mimalloc, because the C library's allocator retains the memory freed after short bursts and causes lock
 /// contention between worker threads.
@@ -61,7 +65,12 @@ fn main() -> ExitCode {
             to_exit_code(muster_server::offline::archive::run_archive_command(command, *json, *store, &flags))
         }
         Some(NodeCommand::Check) => to_exit_code(run_check(&flags.data_dir)),
-        None => to_exit_code(muster_server::lifecycle::run_node(flags, muster_node_api::HttpPort::new)),
+        None => {
+            let result = muster_server::lifecycle::run_node(flags, muster_node_api::HttpPort::new);
+            let is_unarchived = matches!(result, Err(StartError::Unarchived(_)));
+            let status = to_exit_code(result);
+            if is_unarchived { ExitCode::from(UNARCHIVED_STATUS) } else { status }
+        }
     }
 }
 

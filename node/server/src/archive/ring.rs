@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use muster_ring_core::NodeNumber;
 use serde::{Deserialize, Serialize};
 
 use super::{Manifest, SnapshotInfo, Target, UploadId};
@@ -39,6 +40,9 @@ pub(crate) struct RingDetails {
     bytes: u64,
     /// How long the last two scans took, with their uploads.
     durations: [Duration; 2],
+    /// A copy, and the length of each responding owner's log before its scan. Release 6.0 drops this.
+    #[serde(deserialize_with = "muster_replication::appended::or_default")]
+    pub(crate) log_entries: Option<(UploadId, BTreeMap<NodeNumber, u64>)>,
 }
 
 /// A complete copy of the ring, in a save or in a snapshot.
@@ -57,6 +61,11 @@ impl RingDetails {
     /// Returns how long a scan takes. One slow scan may only have waited for an outage, so it does not count.
     pub(crate) fn scan_duration(&self) -> Duration {
         self.durations[0].min(self.durations[1])
+    }
+
+    /// Whether a save can be expected to finish within `time`.
+    pub(crate) fn can_be_saved_within(&self, time: Duration) -> bool {
+        self.bytes <= SMALL_RING_BYTES || self.scan_duration() < time
     }
 
     /// Returns the time between two saves that a ring of this size can afford.
@@ -88,6 +97,13 @@ impl Manifest {
         let mut copies = Vec::from_iter(all.filter_map(|&info| Some(RingCopy { info, time: self.ring_time(&info)? })));
         copies.sort_by_key(|copy| copy.info.id);
         copies
+    }
+
+    /// Whether the newest complete copy is known to have the first `entries` writes that the owner `node` has stored.
+    pub(crate) fn has_ring_writes(&self, node: NodeNumber, entries: u64) -> bool {
+        let newest = self.ring_copies().pop().map(|copy| copy.info.id);
+        let recorded = self.details.ring.log_entries.as_ref().filter(|(id, _)| Some(*id) == newest);
+        recorded.and_then(|(_, lengths)| lengths.get(&node)).copied().unwrap_or(0) >= entries
     }
 
     /// Returns the newest complete copy of the ring, if that is a save.

@@ -182,6 +182,12 @@ pub enum StartError {
     /// A registry's URL, or the credentials for it, cannot be used.
     #[error(transparent)]
     Registry(muster_client::Error),
+    /// The node has stopped as requested, but its writes may be only on the disks of stopped nodes.
+    #[error(
+        "the archive may lack the last writes, and no other voter takes over: {0}. Keep the disks of all nodes, or start \
+         the cluster again and run `muster archive snapshot`"
+    )]
+    Unarchived(String),
     /// Raft stopped after a fatal error.
     #[error("stopped: {0}; {CHECK_DISK_ADVICE}")]
     RaftFailed(#[source] raft::RaftError),

@@ -88,7 +88,7 @@ pub fn run_node<P: ClientPort>(mut flags: Flags, open_port: OpenPort<P>) -> Resu
         if let Ok(LifecycleEvent::Stopped) | Err(_) = end {
             crashes::record_exit(end.is_ok());
             runtime.shutdown_timeout(STOP_TIMEOUT);
-            return end.map(drop);
+            return end.and_then(|_| supervisor.check_writes_are_archived());
         }
         runtime.shutdown_timeout(RESTART_TIMEOUT);
         event = end?;

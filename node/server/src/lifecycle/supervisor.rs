@@ -100,12 +100,15 @@ pub struct Supervisor<P> {
     state: DirState,
     /// When the node last reopened its data after the disk was full.
     last_reopening: Option<Instant>,
+    /// Why the archive may lack writes after the node has stopped.
+    unarchived: Option<String>,
 }
 
 #[derive(Debug)]
 struct StopRequests {
     receiver: mpsc::Receiver<StopRequest>,
     has_received_one: bool,
+    unhandled: Option<StopRequest>,
 }
 
 impl<P: ClientPort> Supervisor<P> {
@@ -117,8 +120,18 @@ impl<P: ClientPort> Supervisor<P> {
         port: P,
         stop_requests: mpsc::Receiver<StopRequest>,
     ) -> Self {
-        let stop_requests = StopRequests { receiver: stop_requests, has_received_one: false };
-        Self { flags, options, peer_keys, port, stop_requests, dir: None, state: DirState::Empty, last_reopening: None }
+        let stop_requests = StopRequests { receiver: stop_requests, has_received_one: false, unhandled: None };
+        Self {
+            flags,
+            options,
+            peer_keys,
+            port,
+            stop_requests,
+            dir: None,
+            state: DirState::Empty,
+            last_reopening: None,
+            unarchived: None,
+        }
     }
 
     /// Runs the node from `event` until the next event. Unless the result is [`LifecycleEvent::Stopped`], the caller must drop the tokio
@@ -157,6 +170,14 @@ impl<P: ClientPort> Supervisor<P> {
             displaced = dir.wait_until_displaced() => return Err(displaced.into()),
         };
         Ok(if self.stop_requests.has_received_one { LifecycleEvent::Stopped } else { end })
+    }
+
+    /// Checks the result of a requested stop.
+    ///
+    /// # Errors
+    /// If the archive may lack writes, and no other voter takes over.
+    pub fn check_writes_are_archived(&self) -> Result<(), StartError> {
+        self.unarchived.clone().map_or(Ok(()), |why| Err(StartError::Unarchived(why)))
     }
 
     fn lock_data_dir(&mut self, start: Command) -> Result<LockedDir, StartError> {
@@ -286,7 +307,7 @@ impl<P: ClientPort> Supervisor<P> {
 
         let end = tokio::select! {
             end = parts.run() => end,
-            end = self.handle_stop_request(&parts) => end,
+            end = self.prepare_stop(&parts) => end,
         };
         match end {
             Ok(LifecycleEvent::Removed) => info!(event = "removed"; "this node was removed from its cluster"),
@@ -294,6 +315,7 @@ impl<P: ClientPort> Supervisor<P> {
             _ => {}
         }
         self.shut_down(&parts, &end).await;
+        self.unarchived = parts.archiver_for_shutdown().and_then(Archiver::explain_unarchived_writes);
         if storage.cluster_id().is_some() && self.state != DirState::Isolated {
             self.state = DirState::Member;
         }
@@ -345,7 +367,6 @@ impl<P: ClientPort> Supervisor<P> {
         }
         if !leaves_cluster {
             info!(event = "shutdown"; "received {signal}, shutting down (send it again to exit immediately)");
-            OptionFuture::from(parts.archiver_for_shutdown().map(Archiver::check_before_stop)).await;
             return Ok(LifecycleEvent::Stopped);
         }
         info!(
@@ -353,6 +374,20 @@ impl<P: ClientPort> Supervisor<P> {
             "received {signal}, leaving the cluster (send it again to shut down and remain a member)"
         );
         self.stop_requests.unless_stopped(parts.leave_cluster()).await.unwrap_or(Ok(LifecycleEvent::Stopped))
+    }
+
+    /// Handles a stop request, and then lets the archiver use this node's part in the quorums for the last time.
+    async fn prepare_stop(&mut self, parts: &NodeParts) -> Result<LifecycleEvent, StartError> {
+        let end = self.handle_stop_request(parts).await?;
+        if let (LifecycleEvent::Stopped, Some(archiver)) = (&end, parts.archiver_for_shutdown()) {
+            tokio::select! {
+                biased;
+                () = archiver.prepare_stop() => {}
+                // The request also cuts the rest of the shutdown short.
+                request = self.stop_requests.next() => self.stop_requests.unhandled = Some(request),
+            }
+        }
+        Ok(end)
     }
 
     /// Shuts the node's parts down gracefully, unless a stop request arrives first.
@@ -527,6 +562,9 @@ impl<P: ClientPort> Supervisor<P> {
 
 impl StopRequests {
     async fn next(&mut self) -> StopRequest {
+        if let Some(request) = self.unhandled.take() {
+            return request;
+        }
         let Some(request) = self.receiver.recv().await else { return std::future::pending().await };
         self.has_received_one = true;
         request

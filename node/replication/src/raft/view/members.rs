@@ -58,7 +58,7 @@ impl ClusterView {
     }
 
     /// Whether these nodes form a quorum of the voters.
-    pub(in crate::raft) fn is_quorum(&self, nodes: &BTreeSet<Uuid>) -> bool {
+    pub fn is_quorum(&self, nodes: &BTreeSet<Uuid>) -> bool {
         let electorates = self.with_membership(|stored| voter_sets(stored.membership()));
         electorates.iter().all(|voters| voters.intersection(nodes).count() * 2 > voters.len())
     }

@@ -91,6 +91,8 @@ pub(super) struct Facts {
     /// Whether the leader has recorded that the archive is behind.
     pub(super) has_outage: bool,
     pub(super) has_ring: bool,
+    /// How often a stopping node has asked for a save of the ring.
+    pub(super) ring_save_requests: u64,
     /// A snapshot must be newer than this log index, because of a request or a diverged replica.
     pub(super) snapshot_wanted_after: Option<u64>,
 }
@@ -152,6 +154,8 @@ pub(super) struct Core {
     stored_ring: StoredRing,
     /// When the last job began that has saved the ring, or has found it unchanged.
     last_ring_check: Option<Instant>,
+    /// Whether a stopping node has asked for a save since the last one began.
+    is_ring_save_requested: bool,
     /// Whether the archive has lost data, for which only a new snapshot makes up.
     has_lost_data: bool,
     /// When this leader first read the timelines of the cluster that it has replaced.
@@ -182,6 +186,7 @@ impl Core {
     /// Returns whether the driver must cancel all running jobs.
     pub(super) fn handle_facts(&mut self, now: Instant, facts: Facts) -> bool {
         let is_same_term = facts.leading_term == self.facts.leading_term;
+        let has_new_request = facts.ring_save_requests != self.facts.ring_save_requests;
         let is_drained = self.state == State::Draining && !self.running.contains_key(&Job::Snapshot);
         let starts_over = !is_same_term || is_drained || self.state == State::Ended;
         if starts_over {
@@ -209,6 +214,10 @@ impl Core {
             }
             _ => {}
         }
+        if has_new_request && self.state != State::Following {
+            self.is_ring_save_requested = true;
+            self.schedule(&[Job::Ring], now);
+        }
         self.has_access_despite_outage &= facts.has_outage;
         self.facts = facts;
         starts_over
@@ -220,6 +229,7 @@ impl Core {
         let (&job, _) = due.find(|(job, _)| self.should_start(**job, now, flags))?;
         self.scheduled.remove(&job);
         self.running.insert(job, now);
+        self.is_ring_save_requested &= job != Job::Ring;
         Some(job)
     }
 
@@ -321,6 +331,11 @@ impl Core {
         is_working
     }
 
+    /// Whether this leader is about to upload, as far as it knows.
+    pub(super) fn is_starting(&self) -> bool {
+        matches!(self.state, State::TakingOver | State::Announcing) && !self.is_failing(&[Job::TakeOver, Job::Announce])
+    }
+
     pub(super) fn state(&self) -> State {
         self.state
     }
@@ -395,9 +410,10 @@ impl Core {
         let StoredRing { newest, interval, .. } = self.stored_ring;
         let Some(snapshot) = self.stored_snapshot.filter(|_| self.facts.has_ring) else { return false };
         let do_snapshots_suffice = interval >= flags.snapshot_interval.0 && !snapshot.is_ring_stale;
-        !do_snapshots_suffice
+        let is_on_schedule = !do_snapshots_suffice
             && newest.is_none_or(|copy| self.facts.wall_clock.abs_diff(copy.time) >= interval)
-            && self.last_ring_check.is_none_or(|last| now - last >= interval)
+            && self.last_ring_check.is_none_or(|last| now - last >= interval);
+        is_on_schedule || self.is_ring_save_requested
     }
 
     fn should_start(&self, job: Job, now: Instant, flags: &ArchiveFlags) -> bool {

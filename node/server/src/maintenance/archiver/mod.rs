@@ -6,7 +6,7 @@
 //!             ^─────────┘ results and findings
 //! ```
 //!
-//! - Nothing waits for the archiver, except a shutdown for a few seconds.
+//! - Nothing waits for the archiver, except a shutdown for a few seconds (`stop`).
 //! - It buffers nothing, but reads from the Raft log. If an outage outlasts that log, a new timeline begins.
 
 mod audit;
@@ -15,6 +15,7 @@ mod retention;
 mod ring;
 mod snapshots;
 mod status;
+mod stop;
 mod succession;
 mod takeover;
 #[cfg(test)]
@@ -37,11 +38,12 @@ use muster_store::model::{ClusterOperation, records};
 use muster_store::storage::Storage;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use self::core::{Core, Facts, Finding, Job, POLL_INTERVAL, State};
 use self::status::Problem;
 pub(crate) use self::status::collect_metrics;
+use self::stop::StopProgress;
 use self::uploader::{SEGMENT_BYTES, Uploader};
 use crate::archive::{ArchiveError, Bucket, RestorePoint, Timeline, UploadId};
 use crate::flags::ArchiveFlags;
@@ -53,10 +55,6 @@ use crate::service::ring::Ring;
 const FOLLOWER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for a read or write through Raft.
 const RAFT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a stopping node tries to upload the last writes. Docker kills a container after ten seconds.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a stopping leader waits for its last heartbeat.
-const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a successful job returns.
 #[derive(Default)]
@@ -85,6 +83,7 @@ pub(crate) struct Archiver {
     /// The last manifest that this node has tried to write.
     last_manifest: Mutex<UploadId>,
     core_changed: Notify,
+    stop: Mutex<StopProgress>,
 }
 
 impl Archiver {
@@ -110,6 +109,7 @@ impl Archiver {
             has_led: AtomicBool::new(false),
             last_manifest: Mutex::default(),
             core_changed: Notify::new(),
+            stop: Mutex::default(),
         })
     }
 
@@ -148,32 +148,6 @@ impl Archiver {
         }
     }
 
-    /// Writes one more heartbeat while this node still leads. Otherwise a copy of the cluster that has written to the
-    /// archive since the last heartbeat would pass for this cluster's successor.
-    pub(crate) async fn check_before_stop(&self) {
-        let asked = Instant::now();
-        if self.core.lock().request_heartbeat(asked) {
-            self.core_changed.notify_one();
-            while asked.elapsed() < LAST_HEARTBEAT_TIMEOUT && self.core.lock().is_heartbeat_pending(asked) {
-                sleep(POLL_INTERVAL / 10).await;
-            }
-        }
-    }
-
-    /// Uploads the last writes of a stopping node. This needs no quorum, because the other nodes may be stopping too.
-    pub(crate) async fn flush(&self) {
-        // Every acknowledged write was applied by the node that was leading at the time.
-        if !self.has_led.load(Ordering::Relaxed) {
-            return;
-        }
-        let error = match timeout(FLUSH_TIMEOUT, self.upload_remaining_log()).await {
-            Ok(Ok(())) => return,
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("timed out after {FLUSH_TIMEOUT:?}"),
-        };
-        log::warn!(event = "archive_failed", error; "the archive may lack the last writes, so keep this disk: {error}");
-    }
-
     /// Whether this leader waits because the archive may belong to another live cluster.
     pub(crate) fn waits_for_predecessor(&self) -> bool {
         // The core learns of `muster archive resume` only at its next poll.
@@ -198,6 +172,7 @@ impl Archiver {
             has_full_segment: end.is_some_and(|end| self.storage.log().bytes_after_index(end.index) >= SEGMENT_BYTES),
             has_outage: records::ARCHIVE_BEHIND_SINCE.get_valid(&self.view.configuration()).is_some(),
             has_ring: self.has_ring(),
+            ring_save_requests: self.ring.count_save_requests(),
             snapshot_wanted_after: self.divergences().iter().map(|it| it.index).chain(requested).max(),
         }
     }

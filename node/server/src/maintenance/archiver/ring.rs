@@ -227,6 +227,7 @@ impl Uploader<'_> {
         }
         // A save can overtake a snapshot.
         if manifest.ring_copies().last().is_some_and(|newest| newest.info.id == id) {
+            manifest.details.ring.log_entries = uploaded.fingerprint.as_ref().map(|it| (id, it.log_entries.clone()));
             let mut state = self.ring.lock();
             (state.scanned, state.is_idle) = (uploaded.fingerprint.map(|it| (id, it)), false);
         }

@@ -68,8 +68,8 @@ impl Archiver {
         Ok(Outcome { finding: Some(finding), uploader: Some(uploader) })
     }
 
-    /// Uploads the entries that this node has applied and the archive lacks, under the epoch of the last leader.
-    pub(super) async fn upload_remaining_log(&self) -> Result<(), ArchiveError> {
+    /// Reads the branch that this cluster's leader writes. This needs no quorum.
+    pub(super) async fn read_own_branch(&self) -> Result<(ArchiveCursor, Branch), ArchiveError> {
         self.check_records()?;
         let location = Some(self.bucket.location.to_string());
         if self.succession().is_some_and(|it| it.state == SuccessionState::Refused && it.location == location) {
@@ -80,13 +80,20 @@ impl Archiver {
         if let Some(successor) = self.find_successor(cursor.timeline, &Timeline::list(&self.bucket).await?) {
             return Err(ArchiveError::local(describe_successor(successor)));
         }
-        let branches = Branch::read(self.bucket.clone(), cursor.timeline, &self.context.secrets()).await?;
-        let own = branches.into_iter().find(|branch| branch.epoch.is_none_or(|epoch| epoch == cursor.epoch));
-        let not_continued = || ArchiveError::local("this node's log does not continue the archived log");
-        let branch = own.ok_or_else(not_continued)?;
-        if branch.manifest.snapshots.is_empty() {
-            return Err(ArchiveError::local("its first snapshot is not complete"));
+        let own = self.read_branch(cursor.timeline, cursor.epoch).await?;
+        if own.manifest.snapshots.is_empty() {
+            return Err(ArchiveError::NoSnapshot(cursor.timeline));
         }
+        Ok((cursor, own))
+    }
+
+    async fn read_branch(&self, id: TimelineId, epoch: u64) -> Result<Branch, ArchiveError> {
+        let branches = Branch::read(self.bucket.clone(), id, &self.context.secrets()).await?;
+        branches.into_iter().find(|branch| branch.epoch.is_none_or(|own| own == epoch)).ok_or_else(not_continued)
+    }
+
+    /// Uploads the entries that this node has applied and `branch` lacks, under the epoch of the last leader.
+    pub(super) async fn upload_remaining_log(&self, cursor: ArchiveCursor, branch: Branch) -> Result<(), ArchiveError> {
         if branch.last_index() > self.applied().0 {
             return Ok(());
         }
@@ -211,4 +218,8 @@ impl Archiver {
         let record = self.read_log(index, index, 1).await?.pop();
         Ok(record.map(|record| entry_checksum(record.position.term, &record.payload)))
     }
+}
+
+fn not_continued() -> ArchiveError {
+    ArchiveError::local("this node's log does not continue the archived log")
 }

@@ -223,6 +223,13 @@ fn the_core_makes_the_reviewed_decisions() {
             .step("SIGTERM", |it| assert!(it.core.request_heartbeat(it.now)))
             .succeed(Heartbeat)
             .succeed(Heartbeat),
+        Script::uploading("a stopping node gets a save of the ring that begins after its request")
+            .store_ring("the ring is in use", 0, 86_400)
+            .step("a node asks for a save", |it| it.facts.ring_save_requests += 1)
+            .step("another node asks", |it| it.facts.ring_save_requests += 1)
+            .succeed(Ring)
+            .succeed(Ring)
+            .wait(1_000),
     ];
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/archiver.txt");
     muster_test_support::transcript::assert_matches(path, &scripts.map(|script| script.text).join("\n"));

@@ -25,6 +25,7 @@ mod service;
 mod shared;
 #[cfg(simulated)]
 mod simulated;
+mod stopping;
 mod wire;
 
 use std::time::Duration;
@@ -35,6 +36,7 @@ pub use service::Ring;
 pub(crate) use service::{RingFingerprint, RunningRing};
 #[cfg(simulated)]
 pub use simulated::SimulatedRing;
+pub(crate) use stopping::SurveyResponse;
 pub(crate) use wire::RING_STREAM;
 pub use wire::{KeyState, RingChange, RingError, RingRequest};
 

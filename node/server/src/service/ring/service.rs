@@ -38,6 +38,7 @@ use super::shared::layouts::LayoutTracker;
 use super::shared::replica::Replica;
 use super::shared::silence::SilenceDetector;
 use super::shared::throttle::Throttle;
+use super::stopping::StopState;
 use super::wire::{KeyState, RING_STREAM, RingCall, RingError, RingRequest, RingResponse};
 use crate::members::context::{Mode, NodeContext};
 use crate::service::kv::Keyspace;
@@ -53,6 +54,7 @@ pub struct Ring {
     mover: Arc<Mover>,
     planner: Arc<Planner>,
     metrics: Arc<RingMetrics>,
+    pub(super) stop: StopState,
 }
 
 impl std::fmt::Debug for Ring {
@@ -74,7 +76,7 @@ pub(crate) struct RingFingerprint {
     /// The last change of any slot, or `None` if the ring does not exist.
     epoch: Option<u64>,
     /// The length of the log of each owner that has responded.
-    log_entries: BTreeMap<NodeNumber, u64>,
+    pub(crate) log_entries: BTreeMap<NodeNumber, u64>,
 }
 
 impl RingFingerprint {
@@ -143,7 +145,8 @@ impl Ring {
             tasks::spawn(repairer.clone().run()),
             tasks::spawn(repairer.clone().run_hinted_handoff()),
         ];
-        let ring = Arc::new(Self { shared, coordinator, repairer, mover, planner, metrics });
+        let ring =
+            Arc::new(Self { shared, coordinator, repairer, mover, planner, metrics, stop: StopState::default() });
         RunningRing { ring, _tasks: tasks.map(AbortOnDropHandle::new) }
     }
 
@@ -153,6 +156,7 @@ impl Ring {
         self.wait_for_clock_check(request.timeout).await;
         self.check_may_serve()?;
         if request.change.is_some() {
+            self.stop.check_accepts_writes()?;
             let deadline = tokio::time::Instant::now() + request.timeout;
             self.shared.view.wait_until_assembled(deadline).await.map_err(RingError::NotReady)?;
         }
@@ -254,7 +258,7 @@ impl Ring {
         let owners = BTreeSet::from_iter(layout.slots.iter().flat_map(|slot| slot.data_holders()));
         let ask = async |node: NodeNumber| {
             let id = self.node_id_if_alive(&layout, node)?;
-            let response = self.call_node(id, RingCall::RepairStatus, STATUS_TIMEOUT).await?;
+            let response = self.call_node(id, RingCall::RepairStatus { awaits_save: false }, STATUS_TIMEOUT).await?;
             let RingResponse::RepairStatus { log_entries, .. } = response else { return None };
             Some((node, log_entries?))
         };
@@ -284,7 +288,17 @@ impl Ring {
             RingCall::Read { epoch, key, attempt, votes, digest } => {
                 self.shared.replica.handle_read_request(epoch, &key, attempt, votes, digest).await
             }
-            RingCall::RepairStatus => Ok(self.repairer.repair_status()),
+            RingCall::RepairStatus { awaits_save } => {
+                Ok(self.repairer.repair_status(self.stop.handle_survey(awaits_save)))
+            }
+            RingCall::Store { .. } if let Err(error) = self.stop.check_accepts_writes() => {
+                Ok(RingResponse::Failed(error.to_string()))
+            }
+            RingCall::Forward(RingRequest { change: Some(_), .. }, _)
+                if let Err(error) = self.stop.check_accepts_writes() =>
+            {
+                Ok(RingResponse::Done(Err(error)))
+            }
             RingCall::Store { horizon, epoch, key, record, offered } => {
                 match self.shared.replica.handle_store_request(horizon, epoch, &key, &record, offered).await {
                     Ok(RingResponse::Stored) if self.shared.view.is_fenced() => Ok(RingResponse::MaybeStored),
@@ -327,7 +341,7 @@ impl Ring {
 
     /// Sends `call` to node `id`, which may be this node. Returns `None` if the call fails or takes longer than
     /// `within`.
-    async fn call_node(&self, id: Uuid, call: RingCall, within: Duration) -> Option<RingResponse> {
+    pub(super) async fn call_node(&self, id: Uuid, call: RingCall, within: Duration) -> Option<RingResponse> {
         if id == self.shared.me {
             Some(self.handle_call(call).await)
         } else {
@@ -398,7 +412,7 @@ impl Ring {
 
     /// Fetches a node's repair status. Returns `None` if the node does not respond.
     pub async fn fetch_repair_status(&self, id: Uuid) -> Option<Repair> {
-        let response = self.call_node(id, RingCall::RepairStatus, STATUS_TIMEOUT).await?;
+        let response = self.call_node(id, RingCall::RepairStatus { awaits_save: false }, STATUS_TIMEOUT).await?;
         let RingResponse::RepairStatus { keys, repaired, hints, compared_ms, .. } = response else { return None };
         Some(Repair { keys, repaired, hints, compared_ms })
     }

@@ -56,8 +56,12 @@ pub(crate) enum RingCall {
     ProposeHorizon { version: u64, timestamp: u64 },
     /// Forwards a client's request to an owner.
     Forward(RingRequest, AttemptInfo),
-    /// Asks for the status of the node's repair, which `muster status ring` shows.
-    RepairStatus,
+    /// Asks for the status of the node's repair, which `muster status ring` shows, and for the length of its log.
+    RepairStatus {
+        /// Whether the caller is stopping, and waits for the leader to archive the ring. Release 6.0 ignores this.
+        #[serde(deserialize_with = "muster_replication::appended::or_default")]
+        awaits_save: bool,
+    },
     /// Asks an owner for the records with these hashes, after a key. The request uses hashes because slot numbers
     /// change when the slots are split.
     Scan { epoch: u64, hashes: HashBounds, after: Option<Bytes> },
@@ -177,6 +181,9 @@ pub(crate) enum RingResponse {
         /// How many records the node has ever stored as this member, or `None` if it does not know.
         #[serde(deserialize_with = "muster_replication::appended::or_default")]
         log_entries: Option<u64>,
+        /// Whether the node has begun to stop. Release 6.0 does not say.
+        #[serde(deserialize_with = "muster_replication::appended::or_default")]
+        is_stopping: bool,
     },
     /// The owner has the same copy as the caller.
     Same,
@@ -259,7 +266,7 @@ impl Request for RingCall {
             | Self::Read { .. }
             | Self::Keys(_)
             | Self::Report { .. }
-            | Self::RepairStatus
+            | Self::RepairStatus { .. }
             | Self::StoredMember
             | Self::Token => true,
         }

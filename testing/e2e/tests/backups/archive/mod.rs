@@ -7,6 +7,7 @@ mod guide;
 mod network;
 mod releases;
 mod ring;
+mod stops;
 mod stores;
 mod upkeep;
 

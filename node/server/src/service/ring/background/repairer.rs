@@ -251,7 +251,7 @@ impl Repairer {
     }
 
     /// Handles [`RingCall::RepairStatus`]: returns this node's anti-entropy and hint counters.
-    pub(crate) fn repair_status(&self) -> RingResponse {
+    pub(crate) fn repair_status(&self, is_stopping: bool) -> RingResponse {
         let compared = self.last_complete_round_start();
         RingResponse::RepairStatus {
             keys: self.shared.replica.record_count(),
@@ -263,6 +263,7 @@ impl Repairer {
                 Some(store) => Some(store.durable_progress().unwrap_or(store.progress_at_open()).entries),
                 None => self.shared.replica.record_count().filter(|count| *count == 0),
             },
+            is_stopping,
         }
     }
 }
