@@ -119,6 +119,9 @@ fn nodes_by_access(evidence: &Evidence, has_access: bool) -> Vec<&str> {
 }
 
 fn advice_for_error(archive: &ArchiveStatus, evidence: &Evidence) -> String {
+    if archive.error.as_ref().is_some_and(|error| error.starts_with("is giving the archive")) {
+        return "This follows each rotation of the secret, and ends by itself.".to_owned();
+    }
     if archive.has_access != Some(false) {
         let is_ring_at_fault = archive.error.as_ref().is_some_and(|error| error.contains("cannot read the ring"));
         return if is_ring_at_fault { RING_ADVICE } else { ADVICE }.to_owned();

@@ -181,6 +181,15 @@ impl Branch {
         (self.timeline.id, self.epoch.unwrap_or(self.manifest.id.epoch))
     }
 
+    /// Returns the timeline that is or was this one's [stand-in](super::ManifestDetails::stand_in). The two have the same
+    /// history where they overlap.
+    pub(crate) fn overlapped_timeline(&self) -> Option<TimelineId> {
+        let details = &self.manifest.details;
+        let (parent, _) = details.parent?;
+        (parent.cluster == self.timeline.id.cluster && details.predecessors.get(&parent) == Some(&u64::MAX))
+            .then_some(parent)
+    }
+
     pub(super) fn position(&self) -> TimelinePosition {
         let UploadId { epoch, serial } = self.newest_manifest();
         TimelinePosition { timeline: self.timeline.id, manifest: (epoch, serial), index: self.last_index() }

@@ -175,6 +175,12 @@ impl Catalog {
         self.branches.iter().filter(move |branch| branch.timeline.id == id)
     }
 
+    /// Returns the branch that has all entries of `branch`, while that awaits its first snapshot after a rotation.
+    pub(crate) fn stand_in_for(&self, branch: &Branch) -> Option<&Branch> {
+        let [only] = Vec::from_iter(self.branches_of(branch.manifest.details.stand_in?))[..] else { return None };
+        Some(only)
+    }
+
     /// Returns the branch with this number or name.
     pub(crate) fn find(&self, name: &str) -> Result<&Branch, ArchiveError> {
         let (timeline, epoch) = name.split_once('.').map_or((name, None), |(name, epoch)| (name, Some(epoch)));
@@ -254,9 +260,12 @@ impl Catalog {
 
     /// Returns the only branch that `target` can mean.
     fn choose_by_target(&self, target: Target) -> Result<&Branch, ArchiveError> {
-        let covering = Vec::from_iter(self.branches.iter().filter(|branch| branch.covers(target)));
+        let mut covering = Vec::from_iter(self.branches.iter().filter(|branch| branch.covers(target)));
+        let overlapped = Vec::from_iter(covering.iter().filter_map(|it| it.overlapped_timeline()));
+        covering.retain(|branch| !overlapped.contains(&branch.timeline.id) || !self.forked_from(branch).is_empty());
         // Never fall back to an older timeline if the newest is unusable, which would silently lose writes.
         let chosen = covering.last().copied().map_or_else(|| self.newest(), Ok)?;
+        let chosen = self.stand_in_for(chosen).unwrap_or(chosen);
         self.check_is_authentic(chosen)?;
         // Even if only one branch covers a time, the other may be the real cluster, which has stopped earlier.
         let is_after = |[older, newer]: &[&Branch; 2]| match target {

@@ -11,7 +11,8 @@
 //!
 //! - No object is ever replaced with different content, so late and repeated uploads are harmless, and the archive
 //!   needs no conditional puts. Each leader writes under an *epoch* of its own, which it first commits through Raft.
-//! - A restore, a recovery, rolled-back disks or a gap in the log begin a new timeline with a higher number.
+//! - A restore, a recovery, rolled-back disks or a gap in the log begin a new timeline with a higher number. So does a
+//!   rotation of the secret, and only then do two timelines overlap.
 //! - Every object is authenticated together with its name, and every segment names the entry before it.
 //! - A manifest lists only snapshots that were read back. An object is deleted only after the manifest has dropped it,
 //!   unless the store is too full for a manifest.

@@ -59,7 +59,7 @@ pub(crate) struct ManifestDetails {
     /// Whether the leader has stopped cleanly after this manifest. It may start again.
     pub(crate) has_ended: bool,
     /// The timelines that existed when this one began, each with the last entry that its stopped writer can have
-    /// uploaded.
+    /// uploaded. That is `u64::MAX` for a timeline that was unreadable, or that became the [`Self::stand_in`].
     pub(crate) predecessors: BTreeMap<TimelineId, u64>,
     /// The timeline and the epoch whose data this timeline continues.
     pub(crate) parent: Option<(TimelineId, u64)>,
@@ -72,6 +72,10 @@ pub(crate) struct ManifestDetails {
     pub(crate) divergences: Vec<Divergence>,
     #[serde(deserialize_with = "muster_replication::appended::or_default")]
     pub(crate) ring: RingDetails,
+    /// The timeline from before a rotation of the secret, while this one awaits its first snapshot. It gets each entry
+    /// before this one does, so a restore may use it instead. Release 6.0 does not do that, and drops this field.
+    #[serde(deserialize_with = "muster_replication::appended::or_default")]
+    pub(crate) stand_in: Option<TimelineId>,
 }
 
 /// The last entry of a timeline's log.

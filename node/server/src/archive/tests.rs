@@ -63,6 +63,15 @@ impl Branch {
         })
     }
 
+    /// This timeline has begun at a rotation of the secret, and the timeline `number` has gone on until its first snapshot.
+    fn rotated_from(self, number: u32) -> Self {
+        let stand_in = self.manifest.snapshots.is_empty().then(|| id(number));
+        self.with(|details| {
+            details.predecessors.insert(id(number), u64::MAX);
+            (details.parent, details.stand_in) = (Some((id(number), 1)), stand_in);
+        })
+    }
+
     fn encrypted(mut self) -> Self {
         self.timeline.is_encrypted = true;
         self
@@ -108,6 +117,8 @@ fn a_plain_restore_chooses_a_timeline_only_if_there_is_no_doubt() {
     let one = |last| timeline(1, &[10, 50], last);
     let two = || timeline(2, &[100], 200);
     let concurrent = || two().with(|details| details.predecessors.clear());
+    let rotating = |number| timeline(number, &[], 120).rotated_from(1);
+    let rotated = || catalog([one(120), two().rotated_from(1)]);
     for (case, catalog, target, expected) in [
         ("no timeline", catalog([]), LATEST, "Empty"),
         ("one timeline", catalog([one(90)]), LATEST, "1 from 50"),
@@ -120,6 +131,21 @@ fn a_plain_restore_chooses_a_timeline_only_if_there_is_no_doubt() {
         ("between two timelines", catalog([one(90), two()]), Time(95), "NotCovered"),
         ("a late upload of the same log", catalog([one(100), two()]), LATEST, "2 from 100"),
         ("a successor without a snapshot", catalog([one(90), timeline(2, &[], 100)]), LATEST, "NoSnapshot"),
+        ("during a rotation", catalog([one(120), rotating(2)]), LATEST, "1 from 50"),
+        ("during two rotations", catalog([one(120), rotating(2), rotating(3)]), LATEST, "1 from 50"),
+        ("the stand-in is locked", catalog([rotating(2).encrypted()]).with_unreadable(1, locked), LATEST, "NoSnapshot"),
+        ("a copy rotates", catalog([one(120).outlived(2), rotating(2)]), LATEST, "Forked"),
+        ("after a rotation", rotated(), LATEST, "2 from 100"),
+        ("before its snapshot", rotated(), Time(100), "1 from 50"),
+        ("a time in the overlap", rotated(), Time(110), "2 from 100"),
+        ("a revision in the overlap", rotated(), Revision(110), "2 from 100"),
+        ("an overlap with a copy", catalog([one(120).outlived(2), two().rotated_from(1)]), Revision(110), "Ambiguous"),
+        (
+            "its snapshot was lost later",
+            catalog([one(120), rotating(2).with(|details| details.stand_in = None)]),
+            LATEST,
+            "NoSnapshot",
+        ),
         ("the older timeline has grown", catalog([one(101), two()]), LATEST, "Forked"),
         ("the older timeline is idle, but alive", catalog([one(90).outlived(2), two()]), LATEST, "Forked"),
         ("two began at the same time", catalog([one(90), concurrent()]), LATEST, "Forked"),

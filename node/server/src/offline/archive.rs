@@ -88,7 +88,9 @@ pub(super) fn check_age(branches: &[Branch], AgeFlags { max_age }: AgeFlags) -> 
     let now = world::wall_clock().as_secs();
     // An end in the future proves nothing.
     let age_of = |branch: &Branch| Duration::from_secs(now.abs_diff(branch.end().time));
-    let Some(newest) = branches.iter().min_by_key(|branch| age_of(branch)) else { return Ok(()) };
+    // The two timelines of a rotation can end in the same second.
+    let current = branches.iter().rev().filter(|branch| branch.manifest.details.stand_in.is_none());
+    let Some(newest) = current.min_by_key(|branch| age_of(branch)) else { return Ok(()) };
     let age = age_of(newest);
     let when = if newest.end().time > now { "in the future" } else { "ago" };
     let stale = ArchiveError::Stale(format!("it ends at {}, {} {when}", newest.end(), format_age(age)));
@@ -176,14 +178,18 @@ fn describe_branch(catalog: &Catalog, branch: &Branch, ranges: &[[RestorePoint; 
     let mut lines = Vec::new();
     let forked_from = catalog.forked_from(branch);
     let previous = catalog.branches.iter().rfind(|it| it.timeline.id < timeline.id && !forked_from.contains(&&it.name));
-    let mut reached = previous.filter(|it| it.timeline.id.cluster == timeline.id.cluster).map(Branch::end);
+    let overlapped = branch.overlapped_timeline().and_then(|id| catalog.branches_of(id).last());
+    let mut reached =
+        overlapped.or(previous).filter(|it| it.timeline.id.cluster == timeline.id.cluster).map(Branch::end);
     for [first, last] in ranges {
         if let Some(reached) = reached.replace(*last).filter(|reached| reached.revision + 1 < first.revision) {
             lines.push(format!("GAP         after {reached}, before {first}"));
         }
         lines.push(format!("restorable  from {first} to {last}"));
     }
-    if ranges.is_empty() || reached != Some(branch.end()) {
+    if let Some(stand_in) = catalog.stand_in_for(branch) {
+        lines.push(format!("new key     until its first snapshot, timeline {} has all writes too", stand_in.name));
+    } else if ranges.is_empty() || reached != Some(branch.end()) {
         lines.push(format!("GAP         up to the end at {}", branch.end()));
     }
     lines.push(match manifest.snapshots.last() {
@@ -263,6 +269,7 @@ async fn print_log(catalog: &Catalog, filter: &LogFlags, as_json: bool, flags: &
         as_json,
         next: HistoryPosition::default(),
         reached: None,
+        printed_revision: 0,
         gaps: Vec::new(),
     };
     // An unreadable timeline does not matter if a later one covers the whole period.
@@ -301,6 +308,8 @@ struct ChangePrinter {
     next: HistoryPosition,
     /// Where the previous replay has ended, and in which cluster.
     reached: Option<(Uuid, RestorePoint)>,
+    /// The last revision that an overlapping timeline has already printed.
+    printed_revision: u64,
     /// The parts of the period that the archive does not cover.
     gaps: Vec<String>,
 }
@@ -310,6 +319,8 @@ impl ChangePrinter {
     async fn print_timeline(&mut self, branch: &Branch, options: &ReplayOptions) -> Result<(), ArchiveError> {
         let snapshots = branch.snapshots_before(self.until);
         let mut start = branch.snapshots_before(Target::Time(self.since)).len().saturating_sub(1);
+        let printed = self.reached.filter(|_| branch.overlapped_timeline().is_some());
+        self.printed_revision = printed.map_or(0, |(_, point)| point.revision);
         let mut result = Ok(());
         while start < snapshots.len() {
             let mut replay = Replay::start(branch, &snapshots[..=start], None, options).await?;
@@ -342,7 +353,7 @@ impl ChangePrinter {
         let RestorePoint { revision, time } = replay.point();
         // Skipped revisions have no author, and no events.
         let Some(author) = write.author_label() else { return Ok(()) };
-        if time < self.since {
+        if time < self.since || revision <= self.printed_revision {
             return Ok(());
         }
         if self.next.at.revision != revision {

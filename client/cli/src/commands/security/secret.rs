@@ -125,8 +125,8 @@ async fn rotate_secret(file: &Path, force: bool, connect: &ConnectOptions) -> Re
         Stage::Switched => ("2 of 3: servers use the new secret", " Then run this again."),
         Stage::Settled => (
             "3 of 3: servers accept only the new secret",
-            " Also replace the copy that you keep outside the cluster: the leader revokes the old secret in the \
-             archive, and `muster doctor` warns while that fails.",
+            " Also replace the copy that you keep outside the cluster: the leader gives the archive a new data key \
+             and revokes the old secret there, and `muster doctor` warns until that is done.",
         ),
     };
     Ok(output::print_line(&format!("step {done}. Copy the file to all nodes and registries.{then}"))?)

@@ -132,6 +132,7 @@ impl Uploader<'_> {
             }
         });
         let manifest = writing.await?;
+        self.write_heartbeat_of_stand_in().await?;
         for own in audit.catalog.branches.iter_mut().filter(|branch| branch.timeline.id == self.timeline.id) {
             own.manifest = manifest.clone();
         }
@@ -244,7 +245,7 @@ impl Uploader<'_> {
                 shell_quote(location.to_string()),
                 rivals.join(" ")
             )),
-            Ok(chosen) if chosen.name == own.name => None,
+            Ok(chosen) if chosen.name == catalog.stand_in_for(own).unwrap_or(own).name => None,
             Ok(chosen) => Some(format!("it would choose {}", chosen.describe())),
             // The lag already shows that the first snapshot is not complete.
             Err(ArchiveError::NoSnapshot(id)) if id == self.timeline.id => None,

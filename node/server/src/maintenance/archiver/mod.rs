@@ -2,7 +2,7 @@
 //! could take over.
 //!
 //! ```text
-//! facts ──> `core` ──> jobs: `takeover` and `succession`, `uploader`, `snapshots`, `ring`, `audit`, `retention`
+//! facts ──> `core` ──> jobs: `takeover` and `succession`, `uploader`, `snapshots`, `ring`, `audit`, `retention`, `rotation`
 //!             ^─────────┘ results and findings
 //! ```
 //!
@@ -13,6 +13,7 @@ mod audit;
 mod core;
 mod retention;
 mod ring;
+mod rotation;
 mod snapshots;
 mod status;
 mod stop;
@@ -80,6 +81,8 @@ pub(crate) struct Archiver {
     details: Mutex<ArchiveStatus>,
     /// Whether this node has been the leader since it started.
     has_led: AtomicBool,
+    /// Whether a secret that the cluster has dropped may open what this leader uploads.
+    uses_old_key: AtomicBool,
     /// The last manifest that this node has tried to write.
     last_manifest: Mutex<UploadId>,
     core_changed: Notify,
@@ -107,6 +110,7 @@ impl Archiver {
             problems: Mutex::default(),
             details: Mutex::default(),
             has_led: AtomicBool::new(false),
+            uses_old_key: AtomicBool::new(false),
             last_manifest: Mutex::default(),
             core_changed: Notify::new(),
             stop: Mutex::default(),
@@ -126,6 +130,7 @@ impl Archiver {
                 jobs.clear();
                 uploader = None;
                 self.reset_status();
+                self.uses_old_key.fetch_and(leads, Ordering::Relaxed);
             }
             while let Some(job) = self.core.lock().poll_job(Instant::now(), self.flags()) {
                 let uploader = uploader.clone();
@@ -186,7 +191,9 @@ impl Archiver {
         match job {
             Job::TakeOver => return self.take_over().await,
             Job::Announce => {
-                uploader?.announce().await?;
+                let uploader = uploader?;
+                uploader.announce_stand_in().await?;
+                uploader.announce().await?;
                 self.finish_succession().await?;
             }
             Job::Log => return Ok(Outcome { finding: uploader?.upload_log().await?, uploader: None }),
@@ -194,7 +201,12 @@ impl Archiver {
             Job::Heartbeat => uploader?.write_heartbeat().await?,
             Job::Secrets => uploader?.update_secrets().await?,
             Job::Retention => uploader?.apply_retention().await?,
-            Job::Ring => uploader?.save_ring().await?,
+            Job::Ring => {
+                let uploader = uploader?;
+                if uploader.with_stand_in(|old| async move { old.save_ring().await }).await?.is_none() {
+                    uploader.save_ring().await?;
+                }
+            }
             Job::RecordOutage => self.record_outage().await,
             Job::CheckAccess => self.open_leaders_timeline().await?,
         }

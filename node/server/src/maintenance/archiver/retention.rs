@@ -30,7 +30,11 @@ impl Uploader<'_> {
         for (id, expiry) in plan {
             match (expiry, audit.catalog.branches_of(id).last()) {
                 (Expiry::Timeline, _) => Timeline::delete(&self.archiver.bucket, id).await?,
-                (Expiry::Snapshots(expired), Some(branch)) => self.expire_snapshots(branch, &expired).await?,
+                (Expiry::Snapshots(expired), Some(branch)) => {
+                    // The next manifest of a stand-in must not list them again.
+                    let stand_in = self.stand_in.borrow().clone().filter(|it| it.timeline.id == id);
+                    stand_in.as_deref().unwrap_or(self).expire_snapshots(branch, &expired).await?;
+                }
                 (Expiry::Snapshots(_), None) => {}
             }
         }

@@ -38,9 +38,11 @@ impl Uploader<'_> {
         // The next leader can continue the timeline only if its log reaches the snapshot.
         let mut end = self.end.subscribe();
         let _: Result<_, _> = timeout(2 * MIN_SEGMENT_INTERVAL, end.wait_for(|end| end.index >= snapshot.index)).await;
+        self.complete_stand_in().await?;
         {
             let mut manifest = self.manifest.lock().await;
             manifest.snapshots.push(snapshot);
+            manifest.details.stand_in = None;
             self.record_ring_copy(&mut manifest, snapshot.id, ring);
             self.archiver.report_finding(Finding::StoredChunks(snapshot));
             manifest.details.snapshot_authors.insert(snapshot.id, self.archiver.view.me());

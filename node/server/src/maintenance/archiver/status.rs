@@ -37,6 +37,11 @@ impl Archiver {
         let cannot_write = self.problems.lock().keys().any(is_write);
         let has_access =
             if cannot_write { Some(false) } else { self.core.lock().has_access_despite_outage().then_some(true) };
+        let error = self.problems.lock().values().next().cloned();
+        let error = match (error, self.warn_about_old_key()) {
+            (Some(error), Some(warning)) => Some(format!("{error}. It {warning}")),
+            (error, warning) => error.or(warning),
+        };
         ArchiveStatus {
             location: self.bucket.location.to_string(),
             lag_ms: self.lag().map(|lag| lag.as_millis() as u64),
@@ -45,7 +50,7 @@ impl Archiver {
             ring_age_ms: max_ring_age.and(ring.newest).map(|copy| now.abs_diff(copy.time).as_millis() as u64),
             ring_interval_ms: max_ring_age.map(|age| age.as_millis() as u64),
             upload_interval_ms: Some(self.flags().upload_interval.0.as_millis() as u64),
-            error: self.problems.lock().values().next().cloned(),
+            error,
             has_access,
             ..self.details.lock().clone()
         }

@@ -166,14 +166,16 @@ impl Archiver {
     }
 
     async fn read_restorable_manifest(&self) -> Result<Manifest, ArchiveError> {
-        Ok(self.read_own_branch().await?.1.manifest)
+        Ok(self.read_own_branches().await?.1.manifest)
     }
 
     /// Returns the manifest from which a restore would take the ring.
     async fn upload_last_writes(&self) -> Result<Manifest, ArchiveError> {
-        let (cursor, branch) = self.read_own_branch().await?;
-        let manifest = branch.manifest.clone();
-        self.upload_remaining_log(cursor, branch).await?;
+        let (cursor, restorable, rotating) = self.read_own_branches().await?;
+        let manifest = restorable.manifest.clone();
+        for branch in [restorable].into_iter().chain(rotating) {
+            self.upload_remaining_log(cursor, branch).await?;
+        }
         Ok(manifest)
     }
 

@@ -4,6 +4,7 @@
 //! its own log still has that entry. If it has a different entry there, all disks were rolled back.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use muster_cluster::world;
 use muster_store::log::LogRecord;
@@ -45,17 +46,23 @@ impl Archiver {
         let cursor = self.cursor();
         let epoch = cursor.map_or(0, |cursor| cursor.epoch) + 1 + world::random() % MAX_EPOCH_STEP;
         let catalog = Catalog::read(&self.bucket, &self.context.secrets()).await?;
-        let continued = match cursor {
-            Some(cursor) => self.find_continuable(&catalog, cursor).await?,
-            None => None,
+        let (continued, stand_in) = match cursor {
+            Some(cursor) => {
+                (self.find_continuable(&catalog, cursor).await?, self.find_stand_in(&catalog, cursor).await?)
+            }
+            None => (None, None),
         };
         let (timeline, mut manifest) = match continued {
             Some((timeline, manifest)) => {
                 self.save_cursor(ArchiveCursor { timeline: timeline.id, epoch, index: manifest.end.index }).await?;
                 (timeline, manifest)
             }
-            None => self.begin_timeline(&catalog, epoch).await?,
+            None => self.begin_timeline(&catalog, epoch, stand_in.as_ref()).await?,
         };
+        // The secrets may have changed between the two searches.
+        let stand_in = stand_in.filter(|(old, _)| old.id != timeline.id);
+        manifest.details.stand_in = stand_in.as_ref().map(|(old, _)| old.id);
+        self.report_old_key(stand_in.is_some());
         let ring = StoredRing::new(&manifest, manifest.details.ring.default_interval());
         let finding = Finding::TookOver {
             newest: manifest.snapshots.last().copied(),
@@ -63,13 +70,18 @@ impl Archiver {
             has_ended: manifest.details.has_ended,
         };
         self.report_message(Problem::Succession, None);
-        manifest.details.has_ended = false;
-        let uploader = Uploader::new(self, timeline, Manifest { id: UploadId { epoch, serial: 0 }, ..manifest });
+        let start = |(timeline, mut manifest): (Timeline, Manifest)| {
+            manifest.details.has_ended = false;
+            Uploader::new(self, timeline, Manifest { id: UploadId { epoch, serial: 0 }, ..manifest })
+        };
+        let uploader = start((timeline, manifest));
+        uploader.stand_in.send_replace(stand_in.map(start).map(Arc::new));
         Ok(Outcome { finding: Some(finding), uploader: Some(uploader) })
     }
 
-    /// Reads the branch that this cluster's leader writes. This needs no quorum.
-    pub(super) async fn read_own_branch(&self) -> Result<(ArchiveCursor, Branch), ArchiveError> {
+    /// Reads the branches that this cluster's leader writes, beginning with the one that a restore uses. There are two
+    /// during [a rotation](super::rotation). This needs no quorum.
+    pub(super) async fn read_own_branches(&self) -> Result<(ArchiveCursor, Branch, Option<Branch>), ArchiveError> {
         self.check_records()?;
         let location = Some(self.bucket.location.to_string());
         if self.succession().is_some_and(|it| it.state == SuccessionState::Refused && it.location == location) {
@@ -81,10 +93,11 @@ impl Archiver {
             return Err(ArchiveError::local(describe_successor(successor)));
         }
         let own = self.read_branch(cursor.timeline, cursor.epoch).await?;
-        if own.manifest.snapshots.is_empty() {
-            return Err(ArchiveError::NoSnapshot(cursor.timeline));
+        match own.manifest.details.stand_in {
+            Some(id) => Ok((cursor, self.read_branch(id, cursor.epoch).await?, Some(own))),
+            None if own.manifest.snapshots.is_empty() => Err(ArchiveError::NoSnapshot(cursor.timeline)),
+            None => Ok((cursor, own, None)),
         }
-        Ok((cursor, own))
     }
 
     async fn read_branch(&self, id: TimelineId, epoch: u64) -> Result<Branch, ArchiveError> {
@@ -141,12 +154,25 @@ impl Archiver {
             log::warn!(event = "archive_timeline", reason:%; "cannot continue the archive's timeline: {reason}");
         }
         let [branch] = Vec::from_iter(catalog.branches_of(cursor.timeline))[..] else { return Ok(None) };
+        // An unknown newer timeline means that this cluster was rolled back, or that it was copied.
+        let is_known = |id: &TimelineId| *id <= cursor.timeline || branch.manifest.details.outlived.contains(id);
+        if !catalog.ids().iter().all(is_known) || self.needs_new_key(&branch.timeline, catalog).await? {
+            return Ok(None);
+        }
+        self.continue_branch(branch, cursor).await
+    }
+
+    /// Returns the timeline of `branch` with an up-to-date manifest, if this node's log continues it.
+    pub(super) async fn continue_branch(
+        &self,
+        branch: &Branch,
+        cursor: ArchiveCursor,
+    ) -> Result<Option<(Timeline, Manifest)>, ArchiveError> {
         let Branch { timeline, manifest, .. } = branch;
         let LogMatch::Continues(end) = self.match_log(branch).await? else { return Ok(None) };
-        // An unknown newer timeline or a later epoch means that this cluster was rolled back, or that it was copied. A
-        // snapshot beyond the end of the log could hide a rollback.
+        // A later epoch means that this cluster was rolled back, or that it was copied. A snapshot beyond the end of the
+        // log could hide a rollback.
         let is_continuable = Some(timeline.id.cluster) == self.view.cluster_id()
-            && catalog.ids().iter().all(|id| *id <= timeline.id || manifest.details.outlived.contains(id))
             && manifest.id.epoch <= cursor.epoch
             && manifest.snapshots.iter().all(|snapshot| snapshot.index <= end.index)
             && has_matching_encryption(timeline, &self.context.secrets());
@@ -154,7 +180,12 @@ impl Archiver {
         Ok(is_continuable.then(|| (timeline.clone(), Manifest { end, details, ..manifest.clone() })))
     }
 
-    async fn begin_timeline(&self, catalog: &Catalog, epoch: u64) -> Result<(Timeline, Manifest), ArchiveError> {
+    async fn begin_timeline(
+        &self,
+        catalog: &Catalog,
+        epoch: u64,
+        stand_in: Option<&(Timeline, Manifest)>,
+    ) -> Result<(Timeline, Manifest), ArchiveError> {
         let cluster = self.view.cluster_id().unwrap_or_default();
         let previous = self.cursor();
         let newest = catalog.ids().pop().max(previous.map(|cursor| cursor.timeline));
@@ -162,7 +193,8 @@ impl Archiver {
         let id = TimelineId { number, cluster, nonce: world::random() as u32 };
         let own_branches = self.find_branches_with_own_log(catalog).await?;
         // Commit the name before using it, so that a deposed leader cannot begin a timeline that looks like the newest.
-        self.save_cursor(ArchiveCursor { timeline: id, epoch, index: self.applied().0 }).await?;
+        let archived = stand_in.map_or(self.applied().0, |(_, manifest)| manifest.end.index);
+        self.save_cursor(ArchiveCursor { timeline: id, epoch, index: archived }).await?;
 
         let timeline = Timeline::new(self.bucket.clone(), id, &self.context.secrets())?;
         log::info!(event = "archive_timeline"; "began timeline {number} in the archive {}", self.bucket.location);
@@ -180,6 +212,8 @@ impl Archiver {
             predecessors.insert(id, if has_own_log { found.max(index) } else { found });
         }
         let parent = own_branches.last().map(|it| it.id()).or(self.succession().and_then(|record| record.source));
+        let parent = stand_in.map(|(old, _)| (old.id, epoch)).or(parent);
+        predecessors.extend(stand_in.map(|(old, _)| (old.id, u64::MAX)));
         let details = ManifestDetails { predecessors, parent, ..ManifestDetails::default() };
         Ok((timeline, Manifest { created: point.time, end, details, ..Manifest::default() }))
     }

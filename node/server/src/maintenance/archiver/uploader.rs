@@ -1,6 +1,7 @@
 //! What a leader uploads during one epoch: the log, manifests, and the data key for each new secret.
 
 use std::ops::ControlFlow::{self, Break, Continue};
+use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::world;
@@ -35,6 +36,8 @@ pub(super) struct Uploader<'a> {
     /// Lock this before `manifest`.
     pub(super) audit: Mutex<Audit>,
     pub(super) ring: parking_lot::Mutex<RingState>,
+    /// Uploads to the timeline from before [a rotation](super::rotation), until this one has a snapshot.
+    pub(super) stand_in: watch::Sender<Option<Arc<Uploader<'a>>>>,
 }
 
 impl<'a> Uploader<'a> {
@@ -49,6 +52,7 @@ impl<'a> Uploader<'a> {
             appending: Mutex::default(),
             audit: Mutex::default(),
             ring: parking_lot::Mutex::default(),
+            stand_in: watch::Sender::new(None),
         }
     }
 
@@ -64,7 +68,12 @@ impl<'a> Uploader<'a> {
         let archiver = self.archiver;
         let mut manifest = self.manifest.lock().await;
         change(&mut manifest);
-        *archiver.last_manifest.lock() = advance_id(&mut manifest);
+        let id = advance_id(&mut manifest);
+        {
+            // A stand-in counts by itself.
+            let mut last = archiver.last_manifest.lock();
+            *last = if last.epoch == id.epoch { id.max(*last) } else { id };
+        }
         manifest.written = archiver.view.clock.now().as_secs();
         manifest.end = *self.end.borrow();
         manifest.details.writer = archiver.describe_self();
@@ -76,8 +85,12 @@ impl<'a> Uploader<'a> {
         let interval = self.schedule_ring_saves(&mut manifest);
         self.timeline.write_manifest(manifest.clone()).await?;
         *self.stored_manifest.lock() = Some(manifest.id);
-        let ring = StoredRing::new(&manifest, interval);
-        archiver.report_finding(Finding::StoredManifest { newest: manifest.snapshots.last().copied(), ring });
+        // What can be restored is in the stand-in, until this timeline has a snapshot.
+        if manifest.details.stand_in.is_none() {
+            self.release_stand_in();
+            let ring = StoredRing::new(&manifest, interval);
+            archiver.report_finding(Finding::StoredManifest { newest: manifest.snapshots.last().copied(), ring });
+        }
         Ok(manifest.clone())
     }
 
@@ -95,6 +108,16 @@ impl<'a> Uploader<'a> {
         let _alone = self.appending.lock().await;
         let began = self.archiver.view.clock.now();
         let (applied, point) = self.archiver.applied();
+        let first = self.with_stand_in(|old| async move { old.append_entries(applied, point).await }).await?;
+        if first.is_some_and(|it| it.is_break()) || self.append_entries(applied, point).await?.is_break() {
+            return Ok(Break(()));
+        }
+        self.record_archived(applied, point, began);
+        Ok(Continue(()))
+    }
+
+    /// Extends the log to the entry `applied`, which reaches `point`.
+    async fn append_entries(&self, applied: u64, point: RestorePoint) -> Result<ControlFlow<()>, ArchiveError> {
         let mut end = *self.end.borrow();
         while end.index < applied {
             let first = end.index + 1;
@@ -105,7 +128,7 @@ impl<'a> Uploader<'a> {
             end = self.timeline.append_segment(self.epoch, end, records, reached).await?;
             self.end.send_replace(end);
         }
-        self.record_archived(applied, point, began);
+        self.end.send_modify(|end| end.point = point);
         Ok(Continue(()))
     }
 
@@ -140,7 +163,7 @@ impl<'a> Uploader<'a> {
             return archiver.save_cursor(own_cursor(before)).await.map(|()| None);
         };
         let is_idle = archiver.core.lock().is_idle(began, archiver.flags());
-        if is_idle && self.defer_lease_timekeeping().await {
+        if is_idle && !self.has_stand_in() && self.defer_lease_timekeeping().await {
             return Ok(None);
         }
         if self.upload_applied_entries().await?.is_break() {
@@ -158,7 +181,7 @@ impl<'a> Uploader<'a> {
         Ok(Some(Finding::StoredSegment { began }))
     }
 
-    /// Lets the current secrets open the archive, and then revokes all others.
+    /// Lets the current secrets open the archive, and then revokes all others. Never returns if that needs a new data key.
     pub(super) async fn update_secrets(&self) -> Result<(), ArchiveError> {
         let secrets = &self.archiver.context.secrets();
         if !has_matching_encryption(&self.timeline, secrets) {
@@ -185,6 +208,9 @@ impl<'a> Uploader<'a> {
                 catalog.check_has_no_fork()?;
                 // A deposed leader may have an outdated secret file.
                 self.archiver.confirm_leadership().await?;
+                if timeline.id == self.timeline.id {
+                    return self.archiver.begin_rotation().await;
+                }
                 timeline.revoke_other_secrets(secrets).await?;
             }
         }

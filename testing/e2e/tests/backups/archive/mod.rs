@@ -7,6 +7,7 @@ mod guide;
 mod network;
 mod releases;
 mod ring;
+mod rotation;
 mod stops;
 mod stores;
 mod upkeep;
@@ -283,21 +284,6 @@ async fn a_write_that_is_retried_after_a_snapshot_is_restored_once() {
     assert!(it.offline("verify URL").await.exits(1).err.contains("earlier snapshot"));
     assert!(it.restore("").await.exits(1).err.contains("--allow-older-copy"));
     assert!(it.restore("--allow-older-copy").await.exits(0).out.contains(&format!("revision {revision};")));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow in a debug build"]
-async fn only_the_new_secret_opens_the_archive_after_a_rotation() {
-    let it = Archived::secured().await;
-    let revision = it.put("key", "value").await;
-    let [secret, old] = ["secret", "old"].map(|name| it.cluster.directory(name).display().to_string());
-    fs::copy(&secret, &old).unwrap();
-    for _ in 0..3 {
-        it.run(&format!("secret rotate {secret}")).await.exits(0);
-    }
-    eventually("one key is left", SOON, async || (it.objects("/keys/").len() == 1).then_some(())).await;
-    assert_eq!(it.verified_revision("").await, revision);
-    assert!(it.offline(&format!("verify URL --secret {old}")).await.exits(1).err.contains("is encrypted"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

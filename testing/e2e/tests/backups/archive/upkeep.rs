@@ -290,7 +290,7 @@ async fn a_failed_revocation_is_reported_until_a_retry_succeeds() {
     let outage = Mount::read_only(old_key.to_str().unwrap()).await;
     rotate().await;
     it.wait_for_log("this node failed to").await;
-    it.offline(&format!("--secret {old} verify URL")).await.exits(0);
+    it.offline(&format!("--secret {old} verify URL --timeline 1")).await.exits(0);
 
     // A run of retention follows each snapshot.
     for _ in 0..2 {
@@ -300,6 +300,6 @@ async fn a_failed_revocation_is_reported_until_a_retry_succeeds() {
     assert!(Vec::from_iter(report.split_whitespace()).join(" ").contains("an old secret may still open"), "{report}");
     drop(outage);
     it.wait_for_log("works again").await;
-    it.offline(&format!("--secret {old} verify URL")).await.exits(1);
+    it.offline(&format!("--secret {old} verify URL --timeline 1")).await.exits(1);
     it.offline("verify URL").await.exits(0);
 }
