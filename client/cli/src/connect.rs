@@ -89,8 +89,8 @@ impl ConnectOptions {
         // Beside a chosen CA and login, an exported secret has nothing to add, and may belong to another cluster.
         let is_explicit = |setting: Option<&Setting>| setting.is_some_and(|it| it.source.is_explicit());
         let is_complete = is_explicit(self.settings.get("ca")) && is_explicit(self.settings.login().map(|(_, it)| it));
-        let is_set_aside = is_complete && !is_explicit(self.settings.get("secret"));
-        if self.settings.get("profile").is_none() && !is_set_aside {
+        let is_unused = is_complete && !is_explicit(self.settings.get("secret"));
+        if self.settings.get("profile").is_none() && !is_unused {
             credentials.issuer = self.open_secret_file()?.map(SecretFile::into_issuer);
         }
         Ok(credentials)

@@ -12,7 +12,7 @@ pub(crate) fn node_command(connect: &ConnectOptions) -> Result<Command, Failure>
     let mut command = Command::new(find_program("muster-node")?);
     // `MUSTER_CONFIG` names a file with flags for `muster`, which do not apply to `muster-node`.
     command.env_remove("MUSTER_CONFIG");
-    // A context or a file may have set the exported secret aside.
+    // A context or a file may have overridden the exported secret.
     command.env_remove("MUSTER_SECRET");
     if let Some(secret) = connect.secret() {
         command.arg("--secret").arg(secret);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use muster_api::cluster::{self, MemberState, Role};
+use muster_api::escape::shell_quote;
 use muster_api::health;
 use muster_etcd_wire::messages::{
     Alarm, AlarmAction, AlarmRequest, AlarmResponse, AlarmType, Done, DowngradeAction, DowngradeRequest, Empty,
@@ -178,25 +179,39 @@ pub(super) async fn hash_keys(call: &Call, request: HashRequest) -> Result<HashR
     })
 }
 
-/// Handles `Snapshot`: streams a backup for `muster restore`. As in etcd, it works without a quorum, but the backup is
-/// then marked as stale.
+/// Handles `Snapshot`: streams a backup for `muster restore`. Unlike in etcd, it needs a quorum. The client replaces its
+/// last file with whatever it gets, so a cut-off node would turn a good backup into an older one.
 pub(super) async fn handle_snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
-    let options = BackupOptions { with_ring: true, allow_partial_ring: false, allow_stale: true };
+    let options = BackupOptions { with_ring: true, allow_partial_ring: false, allow_stale: false };
     let backup = call.caller.audit(Action::Backup, call.app.backups.start(options, call.timeout)).await;
-    let (revision, pieces) = backup.map_err(|error| match error {
-        // Send the actual reason instead of one of etcd's fixed error messages, because the operator needs to know why
-        // the backup failed (for example, too many concurrent backups).
-        ReadError::NotReady(why) => Status::new(Code::Unavailable, why),
-        error => to_status(error),
-    })?;
+    let (revision, pieces) = backup.map_err(|error| to_snapshot_status(call, error))?;
     let header = call.response_header(revision);
     let response =
         move |blob| SnapshotResponse { header: header.clone(), remaining_bytes: 0, blob, version: VERSION.to_owned() };
-    let Call { app, caller, .. } = call.clone();
+    let own = call.clone();
     Ok(call.streaming_reply(pieces.map(move |piece| {
-        app.gate.check_privilege(&caller, PrivilegeLevel::Root)?;
-        Ok(response(piece.map_err(to_status)?))
+        own.app.gate.check_privilege(&own.caller, PrivilegeLevel::Root)?;
+        Ok(response(piece.map_err(|error| to_snapshot_status(&own, error))?))
     })))
+}
+
+/// Gives the actual reason instead of one of etcd's fixed messages. etcd's runbooks take a snapshot of a survivor, so it
+/// also gives the command that does so here.
+fn to_snapshot_status(call: &Call, error: ReadError) -> Status {
+    match error {
+        ReadError::NotReady(why) if why.starts_with("too many") => return Status::new(Code::Unavailable, why),
+        ReadError::NoLeader(_) | ReadError::TooStale(_) | ReadError::NotReady(_) | ReadError::Fenced(_) => {}
+        error => return to_status(error),
+    }
+    let me = call.app.identity.node_id();
+    let own = call.app.reporter.members().members.into_iter().find(|member| member.id == me);
+    let url = own.map_or("URL".to_owned(), |own| shell_quote(format!("{}://{}", call.app.etcd.scheme, own.http)));
+    let message = format!(
+        "no snapshot was saved: {error}. A snapshot needs a quorum. To save what this node has, which may lack recent \
+         writes, run `muster backup stale.backup --stale --endpoint {url}`"
+    );
+    // etcdctl retries `Unavailable` for minutes, without showing the message.
+    Status::new(Code::FailedPrecondition, message)
 }
 
 /// Handles `Downgrade`. It always fails, because Muster has no etcd release to downgrade to.

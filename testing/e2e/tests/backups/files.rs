@@ -469,6 +469,10 @@ async fn a_survivor_makes_stale_backups_that_evict_no_others() {
     fs::write(dir.join(".muster-killed.partial"), "half a backup").unwrap();
     assert!(back_up(&other.endpoint(0), &[]).await.exits(0).err.contains("deleted"));
 
+    let snapshot = cluster.directory("snapshot").display().to_string();
+    etcdctl(&url, &["snapshot", "save", &snapshot]).await.exits(0);
+    let good = fs::read(&snapshot).unwrap();
+
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     assert!(back_up(&url, &[]).await.exits(5).err.contains("--stale"));
@@ -477,8 +481,12 @@ async fn a_survivor_makes_stale_backups_that_evict_no_others() {
     assert!(fs::exists(full["file"].as_str().unwrap()).unwrap());
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 4);
 
-    let snapshot = cluster.directory("snapshot").display().to_string();
-    etcdctl(&url, &["snapshot", "save", &snapshot]).await.exits(0);
+    let refusal = etcdctl(&url, &["snapshot", "save", &snapshot]).await;
+    assert!(refusal.status != Some(0) && fs::read(&snapshot).unwrap() == good, "{}", refusal.err);
+    // Follow the advice.
+    let command = refusal.err.rsplit_once("run `muster ").unwrap().1.split_once('`').unwrap().0;
+    let snapshot = cluster.directory("stale.backup").display().to_string();
+    muster(&Vec::from_iter(command.replace("stale.backup", &snapshot).split(' '))).await.exits(0);
     assert_eq!(muster(&["verify", &snapshot, "-o", "json"]).await.exits(0).json()["stale"], true);
     let mut restored = Plan::new(1).without_registry().lay();
     muster(&["restore", &snapshot, "--clone", "--data-dir", restored.nodes[0].dir().to_str().unwrap()]).await.exits(0);
