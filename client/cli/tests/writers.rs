@@ -55,7 +55,7 @@ fn every_writer_has_a_rule() {
     let mut found = BTreeSet::new();
     for path in sources {
         let text = fs::read_to_string(&path).unwrap();
-        let without_tests = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        let without_tests = text.split("mod tests {").next().unwrap();
         let code = Vec::from_iter(without_tests.lines().filter(|line| !line.trim_start().starts_with("//")));
         for (kind, _, calls) in KINDS.iter().filter(|(_, extension, _)| path.extension() == Some(extension.as_ref())) {
             if calls.split_whitespace().any(|call| code.iter().any(|line| line.contains(call))) {

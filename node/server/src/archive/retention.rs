@@ -83,7 +83,9 @@ impl Catalog {
                 continue;
             };
             let Branch { manifest, .. } = branch;
-            if id != own && !manifest.details.has_ended && branch.last_sign_of_life() >= window.ago(REQUIRED_SILENCE) {
+            // Another cluster may still write to that timeline, unless it is this leader's own stand-in.
+            let is_foreign = id != own && next_manifest.details.stand_in != Some(id);
+            if is_foreign && !manifest.details.has_ended && branch.last_sign_of_life() >= window.ago(REQUIRED_SILENCE) {
                 continue;
             }
             let expired = window.count_expired(&manifest.snapshots, |snapshot| {

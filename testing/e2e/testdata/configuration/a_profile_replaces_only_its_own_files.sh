@@ -4,6 +4,7 @@ muster secret new secret
 muster-node --secret secret --http 127.0.0.1:0 --peer 127.0.0.1:0 >log 2>&1 &
 eventually grep -q 'serves clients on' log
 MUSTER_ENDPOINT=$(sed -n 's/.* serves clients on \([^ ]*\).*/\1/p' log | head -n 1)
+export MUSTER_ENDPOINT
 root() { muster --secret secret "$@"; }
 eventually root put k v
 root user add shop --save-profile shop

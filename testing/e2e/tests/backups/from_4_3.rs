@@ -172,7 +172,8 @@ async fn an_archive_is_left_untouched_and_is_not_empty() {
     let mut successor = restored(&["--archive", archive]).await;
     successor.nodes[0].start().await;
     wait_for_log(&successor.nodes[0], "give this release's --archive a new path").await;
-    assert!(successor.nodes[0].stop().await.success());
+    // The archive has none of its writes, and no other voter takes over.
+    assert_eq!(successor.nodes[0].stop().await.code(), Some(3));
     assert!(read_tree(dir.path()) == before, "the archive has changed");
 }
 

@@ -208,6 +208,11 @@ async fn clusters_of_different_names_never_mix() {
     let peer = cluster.nodes[0].peer().to_string();
     let outsider = cluster.add(&["--cluster", "right", "--join", &peer]);
     cluster.nodes[outsider].start().await;
+    let waits = async || cluster.nodes[outsider].process.has_logged("this node joins no cluster").then_some(());
+    eventually("the new node waits, because its registry and --join disagree", SOON, waits).await;
+    cluster.nodes[outsider].stop().await;
+    cluster.nodes[outsider].process.args_mut().retain(|arg| arg != "--join" && *arg != peer);
+    cluster.nodes[outsider].start().await;
     let right: BTreeSet<String> = ["n3", "n4", "n5"].map(str::to_owned).into_iter().collect();
     for node in [2, 3, outsider] {
         eventually("the new node is in its own cluster", SOON, async || {

@@ -64,7 +64,8 @@ pub(super) async fn check_may_replace(client: &Client, path: &Path, new: &Summar
         return Err(refusal(path, &why));
     }
     // A file without a summary was cut off, and cannot be restored.
-    if retention::read_summary(path).is_some_and(|old| retention::has_less_of_ring(new, &old)) {
+    let loses_ring_keys = |old: Summary| old.ring_keys != Some(0) && retention::has_less_of_ring(new, &old);
+    if retention::read_summary(path).is_some_and(loses_ring_keys) {
         return Err(refusal(path, "the new backup lacks the ring, or a part of it, which that backup has"));
     }
     Ok(())
