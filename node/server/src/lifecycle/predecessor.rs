@@ -7,8 +7,8 @@
 //! |---|---|---|
 //! | an old member that has a leader | never | never |
 //! | old members without a leader | after the time of an election | after three times as long |
-//! | silence | after the time of an election | never, because a link may be down for a while |
-//! | nobody listens, or only other nodes do | at once | after three times as long |
+//! | silence, or a node that rejects this one | after the time of an election | never, because a link may be down for a while |
+//! | closed ports, or only unrelated nodes | at once | after three times as long |
 //!
 //! Once it has gone on, it never waits again, so a site that returns later is fenced. The model is `takeover.pml`.
 
