@@ -226,7 +226,7 @@ impl ConnectOptions {
                 flags.push(format!("--{key} {}", shell_quote_path(&path)));
             }
         }
-        if let Some(user) = settings.text("user").filter(|_| !stays_in_source) {
+        if !stays_in_source && let Some(user) = settings.text("user") {
             flags.push(format!("--user {}", shell_quote(user.split(':').next().unwrap_or_default())));
         }
         flags

@@ -185,8 +185,10 @@ impl Input {
 
         let mut warnings = Vec::new();
         for (arg, setting) in in_effect {
-            let is_left_to_program = arg.get_env().is_some() && P::resolves_itself(key_of(&arg));
-            let Some(kind) = kind_of::<P>(&arg).filter(|_| !is_left_to_program) else { continue };
+            if arg.get_env().is_some() && P::resolves_itself(key_of(&arg)) {
+                continue;
+            }
+            let Some(kind) = kind_of::<P>(&arg) else { continue };
             if setting.check(kind, Role::NewNode) != Ok(None) {
                 let checked = setting.check(kind, flags.role());
                 warnings.extend(checked.map_err(|why| P::command().error(ErrorKind::ValueValidation, why))?);
@@ -210,9 +212,9 @@ fn without_variables(command: Command) -> Command {
 
 /// Gives clap the chosen `values` of the settings that the command line lacks, so that it can fill in the struct.
 fn with_values(command: Command, values: &Layer) -> Command {
-    let complete = |arg: Arg| match values.get(key_of(&arg)).filter(|_| arg.get_env().is_some()) {
-        Some(setting) => with_value(arg, setting),
-        None => arg.env(Resettable::Reset),
+    let complete = |arg: Arg| match values.get(key_of(&arg)) {
+        Some(setting) if arg.get_env().is_some() => with_value(arg, setting),
+        _ => arg.env(Resettable::Reset),
     };
     command.mut_args(complete).mut_subcommands(|subcommand| with_values(subcommand, values))
 }

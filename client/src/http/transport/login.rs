@@ -198,6 +198,6 @@ impl Transport {
     }
 
     fn login_for(&self, request: &Request) -> Option<HeaderValue> {
-        self.lock_authorization().clone().filter(|_| !request.is_health_check())
+        if request.is_health_check() { None } else { self.lock_authorization().clone() }
     }
 }

@@ -87,7 +87,7 @@ fn find_kind(key: &str) -> Option<Kind> {
 
 /// Returns the kind of a key in a client's file. A file cannot name a context, which would make that a default.
 pub fn kind_of_client_key(key: &str) -> Option<Kind> {
-    find_kind(key).filter(|_| key != "config" && key != "context")
+    if matches!(key, "config" | "context") { None } else { find_kind(key) }
 }
 
 impl Sources {

@@ -59,7 +59,8 @@ pub fn read(directory: Option<&Path>, name: &str) -> Result<Layer, String> {
     let path = find_file(directory, name)?;
     let kind_of = |key: &str| match key {
         TOKEN_USER | TOKEN_EXPIRES => Some(Kind::Strict),
-        _ => kind_of_client_key(key).filter(|_| selects_cluster_or_user(key) || key == "no-discovery"),
+        _ if selects_cluster_or_user(key) || key == "no-discovery" => kind_of_client_key(key),
+        _ => None,
     };
     let values = read_config_file(&path, kind_of).map_err(|error| match error {
         ConfigError::Unreadable(error) if error.kind() == ErrorKind::NotFound => {

@@ -319,7 +319,7 @@ impl ChangePrinter {
     async fn print_timeline(&mut self, branch: &Branch, options: &ReplayOptions) -> Result<(), ArchiveError> {
         let snapshots = branch.snapshots_before(self.until);
         let mut start = branch.snapshots_before(Target::Time(self.since)).len().saturating_sub(1);
-        let printed = self.reached.filter(|_| branch.overlapped_timeline().is_some());
+        let printed = if branch.overlapped_timeline().is_some() { self.reached } else { None };
         self.printed_revision = printed.map_or(0, |(_, point)| point.revision);
         let mut result = Ok(());
         while start < snapshots.len() {

@@ -75,7 +75,7 @@ async fn a_context_is_checked_saved_shown_renewed_and_deleted() {
     let asked = site.as_root("A", &["cluster", "keep-versions", "k/", "1"], "no\n").await.exits(1).err;
     assert!(asked.contains("This is the cluster alpha (") && asked.contains(&format!("at https://{a}.")), "{asked}");
 
-    // The exported archive is not that of the named cluster.
+    // The exported archive does not belong to the named cluster.
     let refused = staging(&["archive", "drop", "--timeline", "1", "--yes"], "").await.exits(2).err;
     assert!(refused.contains("MUSTER_ARCHIVE") && refused.contains("--context"), "{refused}");
 

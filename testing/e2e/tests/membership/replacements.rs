@@ -193,7 +193,7 @@ async fn a_node_keeps_trying_to_leave_until_the_leader_returns() {
     assert!(cluster.nodes[1].process.has_logged("this node was removed from its cluster"));
     cluster.http.put(cluster.nodes[0].url("/kv/k"), "").ok().await;
 
-    // The last node has nobody to wait for, and nobody to warn.
+    // No other member remains, so the last node neither waits nor warns.
     assert!(cluster.nodes[0].process.terminate(SOON).await.success());
     assert!(cluster.nodes[0].process.has_logged("no other voter would remain"));
     assert!(cluster.nodes.iter().all(|node| !node.process.has_logged("loses its quorum")));

@@ -40,7 +40,7 @@ impl Compact {
             Some(revision) => revision,
             None => client.txn().await?.revision,
         };
-        // A script has nobody to ask, and has said --all.
+        // A script cannot answer a prompt, so its --all counts as consent.
         if self.all && !self.yes && io::stdin().is_terminal() {
             let question = "Drop the history of all keys? Only kept versions can then be read or reverted.";
             confirm::ask(client, question, "the history was not changed").await?;

@@ -87,7 +87,7 @@ impl History {
         let start = self.find_start(client).await;
         let mut first_in_period = self.find_first_in_period(&page.events);
         // Without a revision for the start, a clock that has stepped back can hide changes on any page.
-        let mut older = page.next.filter(|_| matches!(start, Some(AsOf::Time(_))));
+        let mut older = if matches!(start, Some(AsOf::Time(_))) { page.next } else { None };
         while let Some(revision) = older {
             let page = client.history_with_limit(key, Some(revision), MAX_PAGE).await?;
             first_in_period = self.find_first_in_period(&page.events).or(first_in_period);

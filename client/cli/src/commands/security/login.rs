@@ -136,7 +136,10 @@ fn list_addresses_and_files(settings: &ClientSettings) -> Result<Vec<(&'static s
         // An exported secret that a profile has overridden is no part of this identity.
         let is_unused = (key == "secret" && settings.get("profile").is_some())
             || (key == "token-file" && !has_token_file(settings));
-        let Some(setting) = settings.get(key).filter(|_| !is_unused) else { continue };
+        if is_unused {
+            continue;
+        }
+        let Some(setting) = settings.get(key) else { continue };
         let path = std::path::absolute(setting.path())?;
         // The paths of pipes and descriptors mean something else in the next process.
         if path.starts_with("/dev") && !path.starts_with("/dev/shm") || path.starts_with("/proc") {

@@ -286,7 +286,7 @@ fn read_signing_secrets(connect: &ConnectOptions) -> Result<Arc<Secrets>, Failur
     Ok(connect.open_secret_file()?.ok_or_else(no_secret)?.current())
 }
 
-/// Returns the CAs that a profile trusts: those of the secret, and those of `--ca`.
+/// Returns the CAs that a profile trusts: the secret's CAs, and the CAs in `--ca`.
 fn profile_ca_pem(connect: &ConnectOptions, secrets: &Secrets) -> Result<String, Failure> {
     let extra_cas = match connect.credentials_without_login()?.ca {
         Some(ca) => String::from_utf8_lossy(&ca.read().map_err(command_failure)?).into_owned(),

@@ -199,7 +199,7 @@ impl WantedWrites {
     /// that no longer responds is left out, because the leader cannot ask it either.
     fn update(&mut self, owners: BTreeMap<NodeNumber, SurveyResponse>) {
         let pick = |(node, response): (NodeNumber, SurveyResponse)| {
-            let first = self.0.get(&node).copied().flatten().filter(|_| !response.is_stopping);
+            let first = if response.is_stopping { None } else { self.0.get(&node).copied().flatten() };
             (node, first.or(response.log_entries))
         };
         self.0 = owners.into_iter().map(pick).collect();

@@ -123,7 +123,7 @@ async fn without_its_archive_only_a_node_that_has_no_successor_fails() {
     }
     assert!(it.has_logged("no other voter takes over"));
 
-    // The status is not that of a crash, and the next clean stop makes up for it.
+    // The status differs from a crash's, and the next clean stop makes up for it.
     fs::rename(&away, &it.url).unwrap();
     it.cluster.start_all().await;
     assert!(!it.has_logged("did not stop cleanly"));
